@@ -24,7 +24,7 @@ impl Kind {
     pub(crate) const BOTH: [Self; 2] = [Self::Serfling, Self::Reference];
 
     /// The program: ours of this build, or Serf's of the system.
-    fn program(self) -> Result<PathBuf, Box<dyn Error>> {
+    pub(crate) fn program(self) -> Result<PathBuf, Box<dyn Error>> {
         if self == Self::Reference {
             return Ok("serf".into());
         }
@@ -60,7 +60,7 @@ impl Started {
     /// Starts an agent with nothing set but its name, its addresses and perhaps a node to join. The log goes to a file in
     /// the folder.
     pub(crate) fn new(
-        kind: Kind,
+        (kind, program): (Kind, &Path),
         name: String,
         address: String,
         folder: &Path,
@@ -70,7 +70,7 @@ impl Started {
         let output = File::create(&log)?;
         let child = Command::new("setpriv")
             .args(["--pdeathsig", "KILL"])
-            .arg(kind.program()?)
+            .arg(program)
             .args(["agent", &format!("-node={name}")])
             .arg(format!("-bind={address}:{GOSSIP_PORT}"))
             .arg(format!("-rpc-addr={address}:{RPC_PORT}"))

@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::fmt;
+use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
@@ -17,11 +18,13 @@ const START_PATIENCE: Duration = Duration::from_secs(600);
 const POLL: Duration = Duration::from_millis(50);
 
 /// The programs of a cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Mixture {
     Serfling,
     Reference,
     Both,
+    /// Another build of serfling, to compare this one with.
+    Before(PathBuf),
 }
 
 impl Mixture {
@@ -31,12 +34,15 @@ impl Mixture {
             .find(|mixture| mixture.to_string() == name)
     }
 
-    const fn kind_of(self, number: usize) -> Kind {
-        match self {
+    /// The kind and the program of the node with this number.
+    fn agent(&self, number: usize) -> Result<(Kind, PathBuf), Box<dyn Error>> {
+        let kind = match self {
             Self::Serfling => Kind::Serfling,
             Self::Reference => Kind::Reference,
             Self::Both => Kind::BOTH[number % 2],
-        }
+            Self::Before(program) => return Ok((Kind::Serfling, program.clone())),
+        };
+        Ok((kind, kind.program()?))
     }
 }
 
@@ -46,6 +52,7 @@ impl fmt::Display for Mixture {
             Self::Serfling => "serfling",
             Self::Reference => "serf",
             Self::Both => "mixed",
+            Self::Before(_) => "before",
         })
     }
 }
@@ -142,9 +149,9 @@ impl Cluster {
         let number = self.started;
         self.started += 1;
         let address = format!("127.0.{}.{}", number / 250, number % 250 + 1);
-        let kind = self.mixture.kind_of(number);
+        let (kind, program) = self.mixture.agent(number)?;
         let name = format!("n{number}");
-        Started::new(kind, name, address, self.folder.path(), join)
+        Started::new((kind, &program), name, address, self.folder.path(), join)
     }
 
     /// Waits until a condition holds for all. Returns whether it does.

@@ -1,6 +1,7 @@
 //! What was measured of a cluster.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use super::agent::Kind;
 use super::cluster::Mixture;
@@ -51,6 +52,44 @@ pub(crate) struct Costs {
     pub(crate) anonymous: Series,
 }
 
+/// So many events in a row from one node, and the time between them.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Burst {
+    pub(crate) count: usize,
+    pub(crate) apart: Duration,
+}
+
+/// What was measured of the events of bursts of one kind.
+#[derive(Debug)]
+pub(crate) struct Events {
+    pub(crate) burst: Burst,
+    /// Of each event: the times at which one node, two nodes, … had it, in seconds since it was sent.
+    pub(crate) times: Vec<Vec<f64>>,
+    /// Of each burst: seconds from its first event until all nodes had all.
+    pub(crate) complete: Series,
+    /// Packets and processor time that all nodes together need for an event, in seconds.
+    pub(crate) packets: Series,
+    pub(crate) seconds: Series,
+}
+
+impl Events {
+    pub(crate) fn new(burst: Burst) -> Self {
+        Self {
+            burst,
+            times: Vec::new(),
+            complete: Series::default(),
+            packets: Series::default(),
+            seconds: Series::default(),
+        }
+    }
+
+    /// The times until so many nodes had an event.
+    pub(crate) fn reached(&self, nodes: usize) -> Series {
+        let reached = |times: &Vec<f64>| times.get(nodes.saturating_sub(1)).copied();
+        Series(self.times.iter().filter_map(reached).collect())
+    }
+}
+
 /// What was measured of a cluster.
 #[derive(Debug)]
 pub(crate) struct Figures {
@@ -61,11 +100,8 @@ pub(crate) struct Figures {
     pub(crate) start_packets: Series,
     /// Processor time of each node until then, in seconds.
     pub(crate) start_processor: Series,
-    /// Of each event: the times at which one node, two nodes, … had it, in seconds since it was sent.
-    pub(crate) events: Vec<Vec<f64>>,
-    /// Packets and processor time that all nodes together need for an event, in seconds.
-    pub(crate) event_packets: Series,
-    pub(crate) event_seconds: Series,
+    /// For each kind of burst.
+    pub(crate) events: Vec<Events>,
     pub(crate) join: Change,
     pub(crate) failure: Change,
     /// Each node's in a second at rest.
@@ -83,19 +119,11 @@ impl Figures {
             start_packets: Series::default(),
             start_processor: Series::default(),
             events: Vec::new(),
-            event_packets: Series::default(),
-            event_seconds: Series::default(),
             join: Change::default(),
             failure: Change::default(),
             packets: Series::default(),
             bytes: Series::default(),
             costs: BTreeMap::new(),
         }
-    }
-
-    /// The times until so many nodes had an event.
-    pub(crate) fn event(&self, nodes: usize) -> Series {
-        let reached = |times: &Vec<f64>| times.get(nodes.saturating_sub(1)).copied();
-        Series(self.events.iter().filter_map(reached).collect())
     }
 }

@@ -7,6 +7,7 @@
 //!
 //! `--at-once` starts all agents in the same seconds, as after a power failure, and measures how long they need to find each
 //! other: `real_cluster -- serfling 300 --at-once --kills 0`. `--burst 10` sends ten events in a row, as scripts do.
+//! `--before PROGRAM` measures another build first, so that one run shows what a change does.
 
 mod agent;
 mod cluster;
@@ -23,17 +24,18 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use self::cluster::{Cluster, Mixture};
-use self::figures::Figures;
+use self::figures::{Burst, Figures};
 
 /// Begins the command line of the process that is in the namespace.
 const INSIDE: &str = "--inside";
-const USAGE: &str = "real_cluster [serfling|serf|mixed]… [COUNT] [--at-once] [--events N] [--burst N] [--apart MS] [--kills N] [--windows N] [--csv FILE] [--curves FOLDER]
+const USAGE: &str = "real_cluster [serfling|serf|mixed]… [COUNT] [--before PROGRAM] [--at-once] [--events N] [--burst N] [--apart MS,…] [--kills N] [--windows N] [--csv FILE] [--curves FOLDER]
 
   COUNT            nodes of each cluster; 20 by default
+  --before PROGRAM measures a cluster of this build of serfling too, and compares them
   --at-once        starts all nodes together instead of one after the other
   --events N       user events to follow; 20 by default
   --burst N        sends so many of them in a row, from one node; 1 by default
-  --apart MS       milliseconds between the events of a burst; 0 by default
+  --apart MS,…     milliseconds between the events of a burst; 0 by default. Each value gets its own rows
   --kills N        nodes that join and are killed; 5 by default
   --windows N      minutes at rest to count packets and processor time in; 3 by default
   --csv FILE       writes all delivery times: cluster, event, seconds since it was sent, nodes that have it by then
@@ -47,7 +49,7 @@ struct Plan {
     at_once: bool,
     events: usize,
     burst: usize,
-    apart: Duration,
+    apart: Vec<Duration>,
     kills: usize,
     windows: usize,
     csv: Option<PathBuf>,
@@ -62,12 +64,13 @@ impl Plan {
             at_once: false,
             events: 20,
             burst: 1,
-            apart: Duration::ZERO,
+            apart: vec![Duration::ZERO],
             kills: 5,
             windows: 3,
             csv: None,
             curves: None,
         };
+        let mut before = None;
         while let Some(word) = words.next() {
             let mut value = || {
                 words
@@ -75,10 +78,14 @@ impl Plan {
                     .ok_or_else(|| format!("{word} needs a value\n\n{USAGE}"))
             };
             match &*word {
+                "--before" => before = Some(Mixture::Before(value()?.into())),
                 "--at-once" => plan.at_once = true,
                 "--events" => plan.events = value()?.parse()?,
                 "--burst" => plan.burst = value()?.parse::<usize>()?.max(1),
-                "--apart" => plan.apart = Duration::from_millis(value()?.parse()?),
+                "--apart" => {
+                    let millis = |word: &str| word.parse().map(Duration::from_millis);
+                    plan.apart = value()?.split(',').map(millis).collect::<Result<_, _>>()?;
+                }
                 "--kills" => plan.kills = value()?.parse()?,
                 "--windows" => plan.windows = value()?.parse()?,
                 "--csv" => plan.csv = Some(value()?.into()),
@@ -93,6 +100,7 @@ impl Plan {
         if plan.mixtures.is_empty() {
             plan.mixtures.push(Mixture::Serfling);
         }
+        plan.mixtures.splice(..0, before);
         Ok(plan)
     }
 }
@@ -140,13 +148,16 @@ fn run(plan: &Plan) -> Result<(), Box<dyn Error>> {
     let mut all: Vec<Figures> = Vec::new();
     for mixture in &plan.mixtures {
         eprintln!("{} nodes, {mixture}: starting", plan.count);
-        let mut figures = Figures::new(*mixture, plan.count);
-        let mut cluster = Cluster::new(*mixture)?;
+        let mut figures = Figures::new(mixture.clone(), plan.count);
+        let mut cluster = Cluster::new(mixture.clone())?;
         measure::start(&mut cluster, &mut figures, plan.at_once)?;
         measure::rest(&mut cluster, &mut figures, plan.windows)?;
         cluster.listen()?;
         let bursts = plan.events.div_ceil(plan.burst);
-        measure::events(&mut cluster, &mut figures, bursts, (plan.burst, plan.apart))?;
+        for &apart in &plan.apart {
+            let count = plan.burst;
+            measure::events(&mut cluster, &mut figures, bursts, Burst { count, apart })?;
+        }
         measure::joins_and_kills(&mut cluster, &mut figures, plan.kills)?;
         if let Some(folder) = &plan.curves {
             report::write_curve(folder, &figures)?;

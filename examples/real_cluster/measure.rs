@@ -8,13 +8,13 @@ use serfling::model::MemberEventKind;
 
 use super::agent::Kind;
 use super::cluster::{Cluster, News, PATIENCE, is_alive};
-use super::figures::{Change, Figures};
+use super::figures::{Burst, Change, Events, Figures};
 
 /// How long it is watched whether news still goes round.
 const WATCHED: Duration = Duration::from_secs(5);
 const WINDOW: Duration = Duration::from_secs(60);
 /// Between events, so that none rides on another's packets.
-const BETWEEN_EVENTS: Duration = Duration::from_secs(3);
+const BETWEEN_EVENTS: Duration = Duration::from_secs(5);
 
 /// Starts the agents.
 pub(crate) fn start(
@@ -135,17 +135,20 @@ impl Effort {
     }
 }
 
-/// Sends bursts of events, each from another node, and follows them: so many events, and the time between them. What an event takes is
-/// its part of what a pause with a burst takes beyond the pause before it.
+/// Sends bursts of events, each from another node, and follows them. What an event takes is its part of what a pause with a burst
+/// takes beyond the pause before it.
 pub(crate) fn events(
     cluster: &mut Cluster,
     figures: &mut Figures,
     bursts: usize,
-    (count, apart): (usize, Duration),
+    burst: Burst,
 ) -> Result<(), Box<dyn Error>> {
+    let Burst { count, apart } = burst;
+    let mut events = Events::new(burst);
     let nodes = cluster.agents.len();
     let pause = BETWEEN_EVENTS + apart * u32::try_from(count)?;
-    for number in 0..bursts {
+    let first = figures.events.len() * bursts;
+    for number in first..first + bursts {
         let rest = Effort::now(cluster)?;
         std::thread::sleep(pause);
         let names = (0..count).map(|event| format!("deploy-{number}-{event}"));
@@ -163,13 +166,16 @@ pub(crate) fn events(
         let beyond = |get: fn(&Effort) -> f64| {
             (get(&after) - 2.0 * get(&before) + get(&rest)) / count as f64
         };
-        figures.event_packets.push(beyond(|effort| effort.packets));
-        figures.event_seconds.push(beyond(|effort| effort.seconds));
+        events.packets.push(beyond(|effort| effort.packets));
+        events.seconds.push(beyond(|effort| effort.seconds));
+        let complete = times.iter().flatten().copied().fold(0.0, f64::max);
+        events.complete.push(complete);
         for (mut times, sent) in times.into_iter().zip(sent) {
             times.iter_mut().for_each(|time| *time -= sent);
-            figures.events.push(times);
+            events.times.push(times);
         }
     }
+    figures.events.push(events);
     eprintln!("  {} events have gone round", bursts * count);
     Ok(())
 }

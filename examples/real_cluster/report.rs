@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 
 use super::cluster::{Mixture, PATIENCE};
-use super::figures::{Costs, Figures, Series, listeners};
+use super::figures::{Burst, Costs, Events, Figures, Series, listeners};
 
 /// A row of the table. The series of a figure: one, or one for each kind of node that is there.
 struct Row {
@@ -19,7 +19,7 @@ const fn row(name: &'static str, digits: usize, get: fn(&Figures) -> Vec<&Series
 }
 
 /// Rows that are not about events.
-const ROWS: [Row; 16] = [
+const ROWS: [Row; 14] = [
     row("all know all, s after the last start", 1, |f| {
         vec![&f.start]
     }),
@@ -28,10 +28,6 @@ const ROWS: [Row; 16] = [
     }),
     row("processor time of each until then, s", 3, |f| {
         vec![&f.start_processor]
-    }),
-    row("packets for an event", 0, |f| vec![&f.event_packets]),
-    row("processor time of all for an event, s", 3, |f| {
-        vec![&f.event_seconds]
     }),
     row("a join is known by all, s", 2, |f| vec![&f.join.known_all]),
     row("… told to all streams, s", 2, |f| vec![&f.join.told_all]),
@@ -62,25 +58,20 @@ fn costs(figures: &Figures, get: fn(&Costs) -> &Series) -> Vec<&Series> {
     figures.costs.values().map(get).collect()
 }
 
-/// Prints a Markdown table: a column for each cluster, and how ours compares with Serf's if both are there.
+/// Prints a Markdown table: a column for each cluster, and how ours compares with Serf's, or with another build.
 pub(crate) fn print_table(all: &[Figures]) {
     let mut head = "| median (worst) |".to_owned();
     for figures in all {
         let _ = write!(head, " {} nodes, {} |", figures.count, figures.mixture);
     }
-    if pair(all).is_some() {
-        head.push_str(" serfling : reference |");
+    if let Some((_, other)) = pair(all) {
+        let _ = write!(head, " serfling : {} |", all[other].mixture);
     }
     println!("{head}\n|{}", "---|".repeat(head.matches('|').count() - 1));
-    let count = all.first().map_or(0, |figures| listeners(figures.count));
-    for (name, nodes) in [
-        ("an event is at half of the nodes, s", count / 2),
-        ("… at 99 %, rounded down, s", count * 99 / 100),
-        ("… at all, s", count),
-    ] {
-        let series: Vec<Series> = all.iter().map(|figures| figures.event(nodes)).collect();
-        let columns: Vec<Vec<&Series>> = series.iter().map(|series| vec![series]).collect();
-        print_row(name, 3, &columns, all);
+    if let Some(first) = all.first() {
+        for (kind, events) in first.events.iter().enumerate() {
+            print_events(all, kind, events.burst, listeners(first.count));
+        }
     }
     for row in ROWS {
         let columns: Vec<Vec<&Series>> = all.iter().map(row.get).collect();
@@ -88,10 +79,35 @@ pub(crate) fn print_table(all: &[Figures]) {
     }
 }
 
-/// The places of the clusters that are of one kind each.
+/// Prints the rows about the bursts of one kind, which `listeners` nodes have reported.
+fn print_events(all: &[Figures], kind: usize, burst: Burst, listeners: usize) {
+    let print = |name: &str, digits, get: &dyn Fn(&Events) -> Series| {
+        let series: Vec<Series> = all.iter().map(|of| get(&of.events[kind])).collect();
+        let columns: Vec<Vec<&Series>> = series.iter().map(|series| vec![series]).collect();
+        print_row(name, digits, &columns, all);
+    };
+    let Burst { count, apart } = burst;
+    if count > 1 {
+        let name = format!("{count} events, {apart:?} apart, are all everywhere, s");
+        print(&name, 3, &|events| events.complete.clone());
+    }
+    for (name, nodes) in [
+        ("an event is at half of the nodes, s", listeners / 2),
+        ("… at 99 %, rounded down, s", listeners * 99 / 100),
+        ("… at all, s", listeners),
+    ] {
+        print(name, 3, &|events| events.reached(nodes));
+    }
+    print("packets for an event", 0, &|events| events.packets.clone());
+    let name = "processor time of all for an event, s";
+    print(name, 3, &|events| events.seconds.clone());
+}
+
+/// The places of the cluster of this build, and of the one that it is compared with.
 fn pair(all: &[Figures]) -> Option<(usize, usize)> {
-    let place = |mixture| all.iter().position(|figures| figures.mixture == mixture);
-    place(Mixture::Serfling).zip(place(Mixture::Reference))
+    let place = |is_it: fn(&Mixture) -> bool| all.iter().position(|of| is_it(&of.mixture));
+    let other = place(|mixture| matches!(mixture, Mixture::Reference | Mixture::Before(_)));
+    place(|mixture| *mixture == Mixture::Serfling).zip(other)
 }
 
 fn print_row(name: &str, digits: usize, columns: &[Vec<&Series>], all: &[Figures]) {
@@ -135,7 +151,8 @@ fn number(value: f64, digits: usize) -> String {
 pub(crate) fn write_deliveries(path: &Path, all: &[Figures]) -> io::Result<()> {
     let mut text = "cluster,event,seconds,nodes\n".to_owned();
     for figures in all {
-        for (event, times) in figures.events.iter().enumerate() {
+        let events = figures.events.iter().flat_map(|events| &events.times);
+        for (event, times) in events.enumerate() {
             for (before, seconds) in times
                 .iter()
                 .enumerate()
@@ -153,12 +170,15 @@ pub(crate) fn write_deliveries(path: &Path, all: &[Figures]) -> io::Result<()> {
     std::fs::write(path, text)
 }
 
-/// Writes the curve of the median event: when which share of the nodes had it.
+/// Writes the curve of the median event of the first kind of burst: when which share of the nodes had it.
 pub(crate) fn write_curve(folder: &Path, figures: &Figures) -> io::Result<()> {
     let mut text = "seconds,share\n".to_owned();
     let count = listeners(figures.count);
+    let Some(events) = figures.events.first() else {
+        return Ok(());
+    };
     for nodes in 1..=count {
-        let seconds = figures.event(nodes).median();
+        let seconds = events.reached(nodes).median();
         let share = nodes as f64 / count as f64;
         let _ = writeln!(text, "{seconds:.6},{share:.4}");
     }
