@@ -4,7 +4,7 @@
 //! - `run SIZE…`: measures times and load of clusters of these sizes,
 //! - `events SIZE…`: measures only events again, for sizes that were measured before,
 //! - `joins SIZE…`: the same, for clusters whose nodes join one after the other instead of starting with a prepared state,
-//! - `burst SIZE…`: prints how long ten events take that a script sends one after the other,
+//! - `burst SIZE…`: prints how long ten events take that a node sends at once, or one after the other,
 //! - `start SIZE…`: prints how long nodes need to know each other that all join the first one at once, and what it costs,
 //! - `busy SIZE…`: measures events that follow each other, beside the same as Serf spreads them,
 //! - `failures SIZE…`: counts false failures under loss and with slow nodes, with and without Lifeguard,
@@ -23,6 +23,7 @@
 
 #[path = "../../tests/simulation/agenda.rs"]
 mod agenda;
+mod bursts;
 #[path = "../../tests/simulation/busy.rs"]
 mod busy;
 mod cluster;
@@ -73,7 +74,7 @@ fn measure(command: &str, size: usize) {
     match command {
         "run" => run("", size, Start::Prepared),
         "events" => events(size),
-        "burst" => measure::bursts(size),
+        "burst" => bursts::print(size),
         "start" => measure::start(size),
         "joins" => run("joins-", size, Start::Joins),
         "busy" => write(&format!("busy-{size}"), &busy(size)),

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 use serfling::cluster::Cluster as _;
 use serfling::gossip::internals::Timing;
 use serfling::model::{Event, MemberEventKind};
-use serfling::node::NodeEvent;
 
 use crate::cluster::Cluster;
 use crate::cluster::{SECOND, Start, says};
@@ -100,52 +99,6 @@ pub(crate) fn start(count: usize) {
         (world.now - cluster.started).as_secs_f64(),
         bytes / 1024.0
     );
-}
-
-/// Events of a burst, and the time between them: a script that calls the command for each.
-const BURST: usize = 10;
-const BURST_EVERY: Duration = Duration::from_millis(3);
-
-/// Prints how long bursts take until all nodes have all of their events, and the packets for each event, beside single events.
-pub(crate) fn bursts(count: usize) {
-    let mut cluster = Cluster::start(count, Start::Prepared, Timing::LAN);
-    // Until each has answered each, or all to which an event is announced.
-    cluster.idle(SECOND * (2 * count as u32 + 20).min(1200));
-    for events in [1, BURST] {
-        for number in 0..5 {
-            cluster.idle(SHORT_PAUSE);
-            let sent = |cluster: &Cluster| cluster.sum(|counters| counters.packets_out);
-            let (begin, before) = (cluster.world.now, sent(&cluster));
-            let node = cluster.any();
-            let prefix = format!("burst-{events}-{number}-");
-            for event in 0..events {
-                cluster.world.with(node, |serf, now| {
-                    let name = format!("{prefix}{event}");
-                    serf.user_event(now, &name, b"1.2.3", false)
-                        .expect("it is small");
-                });
-                cluster.world.run(BURST_EVERY);
-            }
-            let (mut missing, mut last) = (events * count, begin);
-            while missing > 0 {
-                for told in cluster.told() {
-                    if let NodeEvent::Event(Event::User(event)) = &told.event
-                        && event.name.starts_with(&prefix)
-                    {
-                        missing -= 1;
-                        last = last.max(told.at);
-                    }
-                }
-                cluster.world.run(Duration::from_millis(1));
-            }
-            let took = (last - begin).as_secs_f64();
-            cluster.idle(SHORT_PAUSE);
-            // At rest, each node sends and answers a ping every second.
-            let rest = 2.0 * count as f64 * (cluster.world.now - begin).as_secs_f64();
-            let packets = ((sent(&cluster) - before) as f64 - rest) / events as f64;
-            println!("{count} nodes, {events} events: {took:.3} s, {packets:.0} packets for each");
-        }
-    }
 }
 
 impl Times {
