@@ -20,8 +20,11 @@ const QUIET: Duration = Duration::from_secs(1);
 const APART: Duration = Duration::from_secs(60);
 /// Most nodes that are told at once.
 const TOLD_AT_ONCE: usize = 4;
-/// Most nodes that are told at all. The others compare their states with these.
-const JOINERS_MAX: usize = 1024;
+/// Most bytes for the nodes that are told at all: some 16,000 with usual names. The others compare their states with these, which
+/// takes minutes.
+const BYTES_MAX: usize = 1536 * 1024;
+/// Approximate size of a node in the list, without its name, in bytes.
+const JOINER_BYTES: usize = 80;
 /// After all were told, they are not told again for this multiple of the time that it took: nodes may come for hours.
 const REST: u32 = 3;
 
@@ -60,9 +63,7 @@ impl Joiners {
         self.all
             .retain(|(known, of)| *known != name || of.ip() != at.ip());
         self.all.push((name, at));
-        if self.all.len() > JOINERS_MAX {
-            self.remove_one();
-        }
+        self.make_room();
         self.latest = Some(now);
         (self.told, self.begun) = (0, None);
         if self.all.len() >= FLOOD_NEWS {
@@ -72,16 +73,30 @@ impl Joiners {
         }
     }
 
-    /// Removes the latest node of the host that has most.
-    fn remove_one(&mut self) {
-        let mut hosts: HashMap<IpAddr, (usize, usize)> = HashMap::new();
-        for (place, (_, at)) in self.all.iter().enumerate() {
-            let (count, latest) = hosts.entry(at.ip()).or_default();
-            (*count, *latest) = (*count + 1, place);
+    /// If the list is too large, removes the latest nodes of the host that takes most of it. That host has enough: at least as
+    /// much as the node that was added.
+    fn make_room(&mut self) {
+        let bytes = |name: &NodeName| JOINER_BYTES + name.len();
+        let held: usize = self.all.iter().map(|(name, _)| bytes(name)).sum();
+        let Some(excess) = held.checked_sub(BYTES_MAX) else {
+            return;
+        };
+        let mut hosts: HashMap<IpAddr, usize> = HashMap::new();
+        for (name, at) in &self.all {
+            *hosts.entry(at.ip()).or_default() += bytes(name);
         }
-        if let Some((_, latest)) = hosts.into_values().max() {
-            self.all.remove(latest);
-        }
+        let largest = hosts.into_iter().map(|(host, bytes)| (bytes, host)).max();
+        let Some((of_host, host)) = largest else {
+            return;
+        };
+        let (room, mut seen) = (of_host.saturating_sub(excess), 0);
+        self.all.retain(|(name, at)| {
+            if at.ip() != host {
+                return true;
+            }
+            seen += bytes(name);
+            seen <= room
+        });
     }
 
     /// When to call [`next`](Self::next).
@@ -180,6 +195,21 @@ mod tests {
     }
 
     #[test]
+    fn thousands_are_told() {
+        let now = Instant::now();
+        let mut joiners = Joiners::default();
+        for number in 0..3000 {
+            joiners.add(now, (format!("n{number}").into(), addr(1)), addr(1));
+        }
+        let mut count = 0;
+        while let Some((name, _)) = joiners.next(now + QUIET) {
+            joiners.handle_compared(now + QUIET, &name);
+            count += 1;
+        }
+        assert_eq!(count, 3000);
+    }
+
+    #[test]
     fn few_hear_of_each_other_by_gossip_and_nobody_is_told_at_the_address_of_another() {
         let now = Instant::now();
         let mut joiners = joined(now, FLOOD_NEWS as u8 - 1);
@@ -194,12 +224,15 @@ mod tests {
     fn a_host_takes_neither_the_room_nor_the_names_of_others() {
         let now = Instant::now();
         let mut joiners = joined(now, 9);
-        for number in 0..2 * JOINERS_MAX {
-            joiners.add(now, (format!("x{number}").into(), addr(100)), addr(100));
+        const NAME_BYTES: usize = 1400;
+        let fit = BYTES_MAX / (JOINER_BYTES + NAME_BYTES);
+        for number in 0..2 * fit {
+            let name = format!("{number:x<NAME_BYTES$}");
+            joiners.add(now, (name.into(), addr(100)), addr(100));
         }
         joiners.add(now, ("n9".into(), addr(9)), addr(9));
         joiners.add(now, ("n5".into(), addr(100)), addr(100));
-        assert_eq!(joiners.all.len(), JOINERS_MAX);
+        assert!((fit..fit + 12).contains(&joiners.all.len()));
         let mut told = Vec::new();
         while let Some((name, at)) = joiners.next(now + QUIET) {
             joiners.handle_compared(now, &name);
