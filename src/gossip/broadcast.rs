@@ -23,6 +23,9 @@ use super::codec::shared_message::SharedMessage;
 use crate::model::NodeName;
 use crate::name_map::NameMap;
 
+/// So many broadcasts are searched for a message: more events than fit into a packet.
+const SEARCHED_MAX: usize = 64;
+
 /// Identifies a broadcast whose end the caller waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct BroadcastToken(pub u64);
@@ -41,6 +44,8 @@ pub struct BroadcastOptions {
     pub is_join: bool,
     /// Transmissions that it is spared. It goes after broadcasts with fewer.
     pub(crate) spared: u32,
+    /// Whether the node that it comes from has sent it to all nodes.
+    pub(crate) is_sent_to_all: bool,
 }
 
 /// A broadcast that was taken for a packet.
@@ -123,6 +128,7 @@ struct Entry {
     message: SharedMessage,
     name: Option<NodeName>,
     token: Option<BroadcastToken>,
+    is_sent_to_all: bool,
 }
 
 /// A transmit-limited queue of broadcasts.
@@ -173,6 +179,22 @@ impl BroadcastQueue {
         self.entries.len() >= count_max && last.is_some_and(|(key, _)| is_news(key))
     }
 
+    /// Notes that this message was sent to all nodes, if it is among the broadcasts that this node has sent least.
+    pub(super) fn note_sent_to_all(&mut self, message: &[u8]) {
+        let mut latest = self.entries.values_mut().rev().take(SEARCHED_MAX);
+        if let Some(entry) = latest.find(|entry| *entry.message == *message) {
+            entry.is_sent_to_all = true;
+        }
+    }
+
+    /// What all broadcasts leave of a packet's room, if they fit and each was sent to all nodes.
+    pub(super) fn room_after_repairs(&self, room: usize) -> Option<usize> {
+        self.entries.values().try_fold(room, |room, entry| {
+            let left = room.checked_sub(entry.message.len() + COMPOUND_ENTRY_BYTES);
+            left.filter(|_| entry.is_sent_to_all)
+        })
+    }
+
     /// Takes the broadcast that is needed least: the last one. Of urgent ones that were sent equally often it is the oldest, as other
     /// nodes refuse what is much older than the latest that they have heard.
     fn take_least_needed(&mut self) -> Option<Entry> {
@@ -217,6 +239,7 @@ impl BroadcastQueue {
             message,
             name: options.key,
             token: options.token,
+            is_sent_to_all: options.is_sent_to_all,
         };
         self.insert(key, entry);
     }

@@ -193,7 +193,8 @@ impl Gossip {
         self.probes.arm(&mut self.cx);
         self.push_pulls.handle_news(&mut self.cx, &self.members);
         let sparingly = self.push_pulls.is_catching_up();
-        self.dissemination.plan(&self.cx, &self.members, sparingly);
+        self.dissemination
+            .plan(&mut self.cx, &self.members, sparingly);
     }
 
     /// Removes unverified nodes while there are too many. Most of them are invented, so it is random which ones go.

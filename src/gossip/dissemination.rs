@@ -1,20 +1,16 @@
-//! Dissemination: which broadcasts go into the next packet, and when the next gossip round is due.
+//! Dissemination: which broadcasts go into the next packet, and to which nodes.
 //!
 //! Broadcasts about nodes wait in one [queue](super::broadcast), and user messages in three. They are piggybacked on any
 //! packet with room left. Broadcasts about nodes go first, but user messages are guaranteed a share of the room:
 //! otherwise no event would get through while a large cluster is unstable. Source: hashicorp/memberlist, `state.go`
 //! (`gossip`) and `net.go` (`getBroadcasts`).
 //!
-//! Each gossip round goes to a few random nodes. On average, rounds are as frequent as memberlist's, but they are not
-//! spaced evenly: after a pause, several are spent at once, which are all transmissions of a broadcast. So the last node
-//! of a large cluster does not wait for a tick of 200 ms, and there are no more packets.
-//!
-//! In a busy cluster, where each node has just gossiped, a broadcast would still wait for a tick at every hop. Unlike
-//! memberlist, this node therefore **announces** its own broadcasts: it sends them at once to all nodes, and counts that as as
-//! many transmissions to those that have answered it. A cluster of n nodes sends each broadcast n × limit times
-//! anyway, so these n − 1 packets are not extra traffic, unless broadcasts arrive faster than rounds: then several would
-//! have shared a packet. The rate of announcements is bounded: broadcasts beyond it wait for the next one. Among many
-//! nodes, each waits a little, so that broadcasts that come at once share it.
+//! Each gossip round goes to a few random nodes; [`pace`](super::pace) says when. In a busy cluster, where each node has just gossiped,
+//! a broadcast would wait for a tick at every hop. Unlike memberlist, this node therefore **announces** its own broadcasts: it sends
+//! them at once to all nodes, and counts that as as many transmissions to those that have answered it. A cluster of n nodes sends
+//! each broadcast n × limit times anyway, so these n − 1 packets are not extra traffic, unless broadcasts arrive faster than rounds:
+//! then several would have shared a packet. Among many nodes, an announcement of events or queries [says](Message::SENT_TO_ALL) if
+//! it goes to all.
 //!
 //! Where many nodes start together, each would tell all others of each, a dozen times. Comparing states costs less and misses
 //! nobody, so while that goes on, the news of joined nodes is sent **sparingly**: last, once, and several together.
@@ -32,7 +28,7 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use super::action::Action;
 use super::broadcast::{BroadcastOptions, BroadcastQueue, BroadcastToken, News, Queue};
@@ -46,6 +42,7 @@ use super::greetings::Greetings;
 use super::members::Members;
 use super::newcomers::Newcomers;
 use super::node_table::{LOCAL, Node, NodeId, NodeTable};
+use super::pace::{ANNOUNCED_TO_MAX, Pace, Round, Waiting};
 use super::repeats::Repeats;
 use super::timing::MANY;
 use crate::model::NodeName;
@@ -56,95 +53,6 @@ pub const QUEUE_MIN: usize = 4096;
 const QUEUE_ALONE: usize = 512;
 /// For each node that has answered this one, an announcement about nodes may go to this many that have not.
 const ANNOUNCED_TO_OTHERS: usize = 8;
-
-/// Least delay before an early round that forwards others' broadcasts. Broadcasts that arrive together then share the
-/// round. A join, for example, causes two messages, which arrive from different nodes.
-const TOGETHER: Duration = Duration::from_millis(1);
-/// The delay for each node, if an announcement reaches all: forwarding is for those that it missed, and where many nodes
-/// share a machine, it would hold up the first copy for the others.
-const TOGETHER_PER_NODE: Duration = Duration::from_micros(100);
-/// Least and longest delay if news is sent sparingly, and the delay for each pair of nodes.
-const TOGETHER_SPARINGLY: Duration = Duration::from_millis(100);
-const TOGETHER_SPARINGLY_MAX: Duration = Duration::from_secs(3);
-const TOGETHER_PER_PAIR: Duration = Duration::from_micros(4);
-/// Most rounds at once, after a pause: enough for all transmissions of a broadcast in a cluster of a thousand nodes.
-const ROUNDS_AT_ONCE: u32 = 4;
-/// After them, rounds follow each other quickly, but each one later than the one before. At the usual pace, a node is
-/// this many rounds ahead of one that gossips at fixed intervals: enough for all transmissions of a few broadcasts.
-const ROUNDS_AHEAD: u32 = 16;
-/// Most receivers of an announcement.
-const ANNOUNCED_TO_MAX: usize = 1024;
-/// An announcement to many nodes waits so long, so that events that a script sends at once share it. Where the nodes share a machine,
-/// the later events would otherwise wait until all have handled the first one.
-const GATHERING: Duration = Duration::from_millis(4);
-/// What each packet of an announcement takes from the allowance. An announcement takes as much as eight packets or more.
-const PACKET_COST: Duration = Duration::from_millis(1);
-/// Largest allowance for announcements that can accumulate, besides that for two of the latest size. A script sends several events in a
-/// row, and most of them share the second announcement.
-const SAVED_MAX: Duration = Duration::from_millis(200);
-
-/// A token bucket, measured in time.
-#[derive(Debug, Clone, Copy)]
-struct Allowance {
-    /// When the bucket is full again.
-    whole_at: Instant,
-    /// The content of a full bucket.
-    saved: Duration,
-    /// Nothing is allowed before this.
-    not_before: Instant,
-}
-
-impl Allowance {
-    /// A full bucket.
-    const fn full(now: Instant) -> Self {
-        Self {
-            whole_at: now,
-            saved: SAVED_MAX,
-            not_before: now,
-        }
-    }
-
-    /// When the next announcement is allowed.
-    fn next(self, now: Instant) -> Instant {
-        let missing = self.spent(now).saturating_sub(self.saved);
-        (now + missing).max(self.not_before)
-    }
-
-    /// What is missing in the bucket.
-    fn spent(self, now: Instant) -> Duration {
-        self.whole_at.saturating_duration_since(now)
-    }
-
-    fn spend(&mut self, now: Instant, cost: Duration) {
-        self.whole_at = self.whole_at.max(now) + cost;
-    }
-}
-
-/// The delay before an early round that forwards others' broadcasts to this many nodes.
-fn together(nodes: usize) -> Duration {
-    match u32::try_from(nodes) {
-        Ok(count) if nodes <= ANNOUNCED_TO_MAX => TOGETHER.max(TOGETHER_PER_NODE * count),
-        _ => TOGETHER,
-    }
-}
-
-/// The delay before an announcement to this many nodes.
-const fn gathering(nodes: usize) -> Duration {
-    if nodes < MANY {
-        Duration::ZERO
-    } else {
-        GATHERING
-    }
-}
-
-/// The receivers of a round.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Round {
-    /// A few random nodes, as in this many rounds of memberlist. Each gets the broadcasts that fit.
-    Usual(usize),
-    /// All nodes, because a broadcast of this node is not known to any other yet.
-    Announcement,
-}
 
 /// The queues of broadcasts, and the time of the next round.
 #[derive(Debug)]
@@ -157,11 +65,9 @@ pub(super) struct Dissemination {
     newcomers: Newcomers,
     /// Index of the user queue that comes first in the next packet.
     first: usize,
-    /// No round of the usual kind begins before this.
-    not_before: Instant,
-    next_round: Option<Instant>,
-    rounds: Allowance,
-    announcements: Allowance,
+    pace: Pace,
+    /// The packet that is read now went to all nodes, and so did the events and queries that the delegate queues in answer to it.
+    is_sent_to_all: bool,
     /// The nodes that got this node's latest broadcasts, the latest last: see `pick_recipients`.
     recipients: VecDeque<NodeId>,
     pub(super) greetings: Greetings,
@@ -172,7 +78,7 @@ pub(super) struct Dissemination {
     encoded: Vec<u8>,
 }
 
-/// The queues, and the times of rounds.
+/// The queues.
 impl Dissemination {
     pub(super) fn new(now: Instant) -> Self {
         Self {
@@ -181,10 +87,8 @@ impl Dissemination {
             repeats: Repeats::default(),
             newcomers: Newcomers::new(now),
             first: 0,
-            not_before: now,
-            next_round: None,
-            rounds: Allowance::full(now),
-            announcements: Allowance::full(now),
+            pace: Pace::new(now),
+            is_sent_to_all: false,
             recipients: VecDeque::new(),
             greetings: Greetings::default(),
             dependents: Dependents::default(),
@@ -290,69 +194,10 @@ impl Dissemination {
         queues.flat_map(|queue| queue.finished.drain(..))
     }
 
-    /// Schedules a round if there are broadcasts for this many other nodes. Call it after every change. `sparingly`: news of
-    /// nodes can wait, also that of failures.
-    fn plan_round(&mut self, now: Instant, nodes: usize, sparingly: bool) {
-        if self.next_round.is_some_and(|planned| planned <= now) || self.len() == 0 {
-            return;
-        }
-        let due = if self.is_pressing(&Queue::ALL) {
-            self.announcements.next(now).max(now + gathering(nodes))
-        } else {
-            let [.., queries, events] = &self.queues;
-            let together = if sparingly && queries.is_empty() && events.is_empty() {
-                let nodes = u32::try_from(nodes).unwrap_or(u32::MAX);
-                let delay = TOGETHER_PER_PAIR.saturating_mul(nodes.saturating_mul(nodes));
-                delay.clamp(TOGETHER_SPARINGLY, TOGETHER_SPARINGLY_MAX)
-            } else {
-                together(nodes)
-            };
-            self.not_before.max(now + together)
-        };
-        self.next_round = Some(self.next_round.map_or(due, |planned| planned.min(due)));
-    }
-
     /// When to call [`handle_timeout`](Self::handle_timeout) next.
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        let expires = self.repeats.poll_timeout();
-        self.next_round.into_iter().chain(expires).min()
-    }
-
-    /// Begins a round if one is due.
-    fn begin_round(&mut self, now: Instant, interval: Duration) -> Option<Round> {
-        self.next_round.take_if(|due| *due <= now)?;
-        if self.is_pressing(&Queue::ALL) {
-            let allowed = self.announcements.next(now);
-            if allowed > now {
-                // A usual round would tell a few nodes only, and then it would be no news any more.
-                self.next_round = Some(allowed);
-                return None;
-            }
-            return Some(Round::Announcement);
-        }
-        let mut rounds = 0;
-        while rounds == 0 || self.rounds.spent(now) < interval * ROUNDS_AT_ONCE {
-            self.rounds.spend(now, interval);
-            rounds += 1;
-        }
-        self.not_before = now + self.rounds.spent(now) / ROUNDS_AHEAD;
-        Some(Round::Usual(rounds))
-    }
-
-    /// Accounts for an announcement to `told` nodes.
-    fn note_announced(&mut self, now: Instant, told: usize) {
-        let packets = u32::try_from(told).unwrap_or(u32::MAX);
-        let cost = PACKET_COST * packets;
-        let announcements = &mut self.announcements;
-        announcements.spend(now, PACKET_COST * packets.max(8));
-        announcements.saved = SAVED_MAX + 2 * cost;
-        // It has more to tell if it waits, and those that forward the last one forward both together.
-        announcements.not_before = now + together(told) / 2;
-    }
-
-    /// Notes that every node has been sent the latest broadcasts. The next usual round can wait for a full interval.
-    fn note_complete(&mut self, now: Instant, interval: Duration) {
-        self.not_before = now + interval;
+        let times = [self.pace.poll_timeout(), self.repeats.poll_timeout()];
+        times.into_iter().flatten().min()
     }
 
     /// Whether a broadcast of this node in one of these queues was not sent to any other yet.
@@ -389,6 +234,13 @@ fn count_max(members: &Members) -> usize {
     } else {
         QUEUE_MIN.max(2 * members.nodes.len())
     }
+}
+
+/// The message that says that an announcement goes to all, if its packet has room left for it. Takes that room.
+fn mark_for_all(room: &mut usize) -> Option<SharedMessage> {
+    let mark = Message::SENT_TO_ALL.to_bytes();
+    *room = room.checked_sub(mark.len() + COMPOUND_ENTRY_BYTES)?;
+    Some(mark.as_slice().into())
 }
 
 /// Which node gets what.
@@ -438,6 +290,10 @@ impl Dissemination {
             // Each node tells it once.
             options.spared = self.transmissions(cx, members).saturating_sub(1);
         }
+        if !options.urgent && matches!(queue, Queue::Queries | Queue::Events) {
+            options.is_sent_to_all = self.is_sent_to_all;
+            self.pace.handle_news(members.peers_active);
+        }
         self.push(queue, message, options, count_max(members));
         self.note_finished(cx);
         self.plan(cx, members, sparingly);
@@ -459,27 +315,71 @@ impl Dissemination {
         }
     }
 
-    /// Schedules a round if there are broadcasts and nodes to send them to.
-    pub(super) fn plan(&mut self, cx: &Context, members: &Members, sparingly: bool) {
-        if members.nodes.len() > 1 {
-            self.plan_round(cx.now, members.peers_active, sparingly);
+    /// Handles that the packet that is read now [went to all nodes](Message::SENT_TO_ALL). This node knows better if they are too many
+    /// for an announcement.
+    pub(super) const fn handle_sent_to_all(&mut self, members: &Members) {
+        self.is_sent_to_all = members.peers_active <= ANNOUNCED_TO_MAX;
+    }
+
+    /// Handles a user message of the packet that is read now. Another node may have been quicker with it than its announcement.
+    pub(super) fn handle_user_message(&mut self, message: &[u8]) {
+        if self.is_sent_to_all {
+            let [.., queries, events] = &mut self.queues;
+            queries.note_sent_to_all(message);
+            events.note_sent_to_all(message);
         }
     }
 
-    /// Begins the round that is due, if there is one. Returns whether there was.
+    /// Handles that other input follows: what is queued from now on is not from the packet before.
+    pub(super) const fn end_packet(&mut self) {
+        self.is_sent_to_all = false;
+    }
+
+    /// The most pressing kind of broadcast in the queues. `sparingly`: news of nodes can wait, also that of failures.
+    fn waiting(&self, cx: &Context, sparingly: bool) -> Waiting {
+        let [.., queries, events] = &self.queues;
+        let mut queues = self.queues.iter();
+        let room = cx.envelope.packet_room();
+        if self.is_pressing(&Queue::ALL) {
+            Waiting::Own
+        } else if sparingly && queries.is_empty() && events.is_empty() {
+            Waiting::Sparing
+        } else if self.len() > 0
+            && queues
+                .try_fold(room, |room, queue| queue.room_after_repairs(room))
+                .is_some()
+        {
+            Waiting::Repairs
+        } else {
+            Waiting::Forwarded
+        }
+    }
+
+    /// Schedules a round if there are broadcasts and nodes to send them to. Call it after every change.
+    pub(super) fn plan(&mut self, cx: &mut Context, members: &Members, sparingly: bool) {
+        if !self.pace.is_due(cx.now) && members.nodes.len() > 1 && self.len() > 0 {
+            let waiting = self.waiting(cx, sparingly);
+            self.pace.plan(cx, waiting, members.peers_active);
+        }
+    }
+
+    /// Begins the round that is due, if there is one.
     pub(super) fn handle_timeout(
         &mut self,
         cx: &mut Context,
         members: &mut Members,
         sparingly: bool,
-    ) -> bool {
+    ) {
         self.repeats.expire(cx.now);
-        match self.begin_round(cx.now, cx.timing.gossip_interval) {
-            Some(Round::Usual(rounds)) => self.gossip(cx, members, rounds, sparingly),
-            Some(Round::Announcement) => self.announce(cx, members, sparingly),
-            None => return false,
+        if !self.pace.is_due(cx.now) {
+            return;
         }
-        true
+        let waiting = self.waiting(cx, sparingly);
+        match self.pace.begin_round(cx, waiting, members.peers_active) {
+            Some(Round::Usual(rounds)) => self.gossip(cx, members, rounds as usize, sparingly),
+            Some(Round::Announcement) => self.announce(cx, members, sparingly),
+            None => {}
+        }
     }
 
     /// Gossips: sends the queued broadcasts to a few random nodes, as in this many rounds of memberlist.
@@ -546,7 +446,7 @@ impl Dissemination {
         if told == 0 || !others_press && !events_press {
             // It stays news until somebody may hear it. Meanwhile, the others get it at memberlist's pace.
             self.is_unheard = told == 0;
-            self.announcements.not_before = cx.now + cx.timing.gossip_interval;
+            self.pace.note_unheard(cx);
             return self.gossip(cx, members, 1, sparingly);
         }
         self.is_unheard = false;
@@ -561,18 +461,21 @@ impl Dissemination {
         let longest = longest.max().map_or(0, |ping| ping + COMPOUND_ENTRY_BYTES);
         let room = cx.envelope.packet_room().saturating_sub(longest);
         let limit = self.transmissions(cx, members);
-        let (mut news, left) = self.take_for_all(room, first, limit, counted);
+        let (mut news, mut left) = self.take_for_all(room, first, limit, counted);
+        let is_for_all = greets && told >= MANY.max(members.peers_active);
+        let mark = is_for_all.then(|| mark_for_all(&mut left)).flatten();
         let end = cx.now + cx.timing.probe_interval;
         self.repeats.add_to(&mut news, left, end);
         for id in ids.iter().chain(pings.iter().map(|(id, _)| id)) {
             self.note_recipient(cx, members, *id);
         }
-        self.note_announced(cx.now, told);
+        self.pace.note_announced(cx.now, told);
         self.end_round(cx, members, told);
         let oldest = news.oldest();
         let gets_all = |id: &NodeId| members.get(*id).is_none_or(|node| node.since <= oldest);
         let (ids, newcomers): (Vec<_>, Vec<_>) = ids.into_iter().partition(gets_all);
-        let messages = news.messages(|_| 0);
+        let mut messages = news.messages(|_| 0);
+        messages.extend(mark.clone());
         cx.act(Action::Tell { ids, messages });
         let newcomers = newcomers.into_iter().map(|id| (id, None));
         let pinged = pings.into_iter().map(|(id, ping)| (id, Some(ping)));
@@ -584,6 +487,7 @@ impl Dissemination {
             let mut messages = news.messages(|queue| first[queue as usize]);
             messages.extend(ping.as_deref().map(SharedMessage::from));
             if !messages.is_empty() {
+                messages.extend(mark.clone());
                 let ids = vec![id];
                 cx.act(Action::Tell { ids, messages });
             }
@@ -595,7 +499,7 @@ impl Dissemination {
     fn end_round(&mut self, cx: &mut Context, members: &Members, recipients: usize) {
         self.note_finished(cx);
         if recipients >= members.peers_active {
-            self.note_complete(cx.now, cx.timing.gossip_interval);
+            self.pace.note_complete(cx);
         }
     }
 
@@ -731,7 +635,6 @@ mod tests {
     use super::*;
 
     const ROOM: usize = 1400;
-    const INTERVAL: Duration = Duration::from_millis(200);
 
     fn push(dissemination: &mut Dissemination, queue: Queue, byte: u8, bytes: usize) {
         let message = vec![byte; bytes];
@@ -756,171 +659,5 @@ mod tests {
             first.extend(users.map(|message| message[0]));
         }
         assert_eq!(first, [100, 101, 102]);
-    }
-
-    /// Runs the rounds that are due until `end`. Returns when they began.
-    fn rounds(dissemination: &mut Dissemination, mut now: Instant, end: Instant) -> Vec<Instant> {
-        let mut rounds = Vec::new();
-        loop {
-            dissemination.plan_round(now, 19, false);
-            match dissemination.next_round {
-                Some(next) if next <= end => now = next,
-                _ => return rounds,
-            }
-            let Some(Round::Usual(count)) = dissemination.begin_round(now, INTERVAL) else {
-                panic!("there are no announcements");
-            };
-            rounds.extend([now].repeat(count));
-        }
-    }
-
-    #[test]
-    fn rounds_follow_each_other_quickly_after_a_pause_and_then_once_per_interval() {
-        let start = Instant::now() + 20 * INTERVAL;
-        let mut dissemination = Dissemination::new(start - 20 * INTERVAL);
-        assert_eq!(rounds(&mut dissemination, start, start + INTERVAL), []);
-        // Nothing of this is ever sent, so it lasts.
-        push(&mut dissemination, Queue::Events, 1, 10);
-        let end = start + 100 * INTERVAL;
-        let rounds = rounds(&mut dissemination, start, end);
-        assert_eq!(rounds[0], start + together(19));
-        let apart: Vec<_> = rounds.windows(2).map(|pair| pair[1] - pair[0]).collect();
-        assert_eq!(apart[..3], [Duration::ZERO; 3]);
-        assert_eq!(apart[3], 4 * INTERVAL / ROUNDS_AHEAD);
-        assert!(apart.is_sorted() && apart.iter().all(|apart| *apart <= INTERVAL));
-        let ahead = rounds.len() - 100;
-        assert!((12..=16).contains(&ahead), "{ahead}");
-    }
-
-    #[test]
-    fn news_that_everybody_got_waits_for_a_whole_interval() {
-        let now = Instant::now();
-        let mut dissemination = Dissemination::new(now);
-        dissemination.note_complete(now, INTERVAL);
-        push(&mut dissemination, Queue::Events, 1, 10);
-        dissemination.plan_round(now, 19, false);
-        assert_eq!(dissemination.next_round, Some(now + INTERVAL));
-    }
-
-    #[test]
-    fn own_broadcasts_are_announced_at_once_at_a_bounded_rate() {
-        let start = Instant::now();
-        let mut dissemination = Dissemination::new(start);
-        let (end, mut now, mut packets) = (start + Duration::from_secs(10), start, 0);
-        // One new broadcast every millisecond, with 19 other nodes.
-        while now < end {
-            let options = BroadcastOptions {
-                urgent: true,
-                ..BroadcastOptions::default()
-            };
-            dissemination.push(Queue::Events, &[1; 20], options, 1000);
-            dissemination.plan_round(now, 19, false);
-            // No broadcast waits for long.
-            let next = dissemination.next_round.unwrap();
-            assert!(next <= now + Duration::from_millis(19));
-            if let Some(round) = dissemination.begin_round(now, INTERVAL) {
-                assert_eq!(round, Round::Announcement);
-                assert!(dissemination.take_for_all(ROOM, 0, 8, 19).1 < ROOM);
-                assert_eq!(dissemination.len(), 0);
-                dissemination.note_announced(now, 19);
-                packets += 19;
-            }
-            now += Duration::from_millis(1);
-        }
-        assert!((10_000..10_300).contains(&packets), "{packets}");
-    }
-
-    #[test]
-    fn an_announcement_waits_if_others_have_used_up_the_allowance_since_it_was_planned() {
-        let now = Instant::now();
-        let mut dissemination = Dissemination::new(now);
-        let options = BroadcastOptions {
-            urgent: true,
-            ..BroadcastOptions::default()
-        };
-        dissemination.push(Queue::Events, &[1; 20], options, 100);
-        dissemination.plan_round(now, 400, false);
-        for _ in 0..4 {
-            dissemination.note_announced(now, 400);
-        }
-        let due = now + gathering(400);
-        assert_eq!(dissemination.begin_round(due, INTERVAL), None);
-        let missing = 4 * 400 * PACKET_COST - (SAVED_MAX + 2 * 400 * PACKET_COST);
-        assert_eq!(dissemination.next_round, Some(now + missing));
-    }
-
-    #[test]
-    fn most_events_of_a_burst_share_the_second_announcement() {
-        const NODES: usize = 999;
-        let start = Instant::now();
-        let mut dissemination = Dissemination::new(start);
-        let mut announced = Vec::new();
-        for after in 0..100 {
-            let now = start + Duration::from_millis(after);
-            // A script calls the command for each.
-            if after % 3 == 0 && after < 30 {
-                let options = BroadcastOptions {
-                    urgent: true,
-                    ..BroadcastOptions::default()
-                };
-                dissemination.push(Queue::Events, &[1; 60], options, 1000);
-            }
-            dissemination.plan_round(now, NODES, false);
-            if dissemination.begin_round(now, INTERVAL) == Some(Round::Announcement) {
-                let (news, _) = dissemination.take_for_all(ROOM, 0, 12, NODES);
-                dissemination.note_announced(now, NODES);
-                announced.push((after, news.0[Queue::Events as usize].len()));
-            }
-        }
-        assert_eq!(announced, [(4, 2), (54, 8)]);
-    }
-
-    #[test]
-    fn events_that_come_at_once_share_an_announcement() {
-        const NODES: usize = 999;
-        let start = Instant::now();
-        let mut dissemination = Dissemination::new(start);
-        for after in 0..10 {
-            let now = start + Duration::from_micros(200 * after);
-            let options = BroadcastOptions {
-                urgent: true,
-                ..BroadcastOptions::default()
-            };
-            dissemination.push(Queue::Events, &[1; 60], options, 1000);
-            dissemination.plan_round(now, NODES, false);
-            assert_eq!(dissemination.begin_round(now, INTERVAL), None);
-        }
-        let due = dissemination.next_round.unwrap();
-        assert_eq!(due, start + gathering(NODES));
-        let round = dissemination.begin_round(due, INTERVAL);
-        assert_eq!(round, Some(Round::Announcement));
-        let (news, _) = dissemination.take_for_all(ROOM, 0, 12, NODES);
-        assert_eq!(news.0[Queue::Events as usize].len(), 10);
-    }
-
-    #[test]
-    fn more_nodes_forward_more_together_until_nothing_is_announced_to_all() {
-        let delays = [1, 10, 100, 1024, 1025].map(together);
-        assert_eq!(
-            delays.map(|delay| delay.as_micros()),
-            [1000, 1000, 10_000, 102_400, 1000]
-        );
-    }
-
-    #[test]
-    fn an_urgent_broadcast_does_not_wait_for_the_usual_round() {
-        let now = Instant::now();
-        let mut dissemination = Dissemination::new(now);
-        dissemination.note_complete(now, INTERVAL);
-        push(&mut dissemination, Queue::Membership, 1, 10);
-        dissemination.plan_round(now, 19, false);
-        assert_eq!(dissemination.next_round, Some(now + INTERVAL));
-        let options = BroadcastOptions {
-            urgent: true,
-            ..BroadcastOptions::default()
-        };
-        dissemination.push(Queue::Events, &[1; 20], options, 100);
-        dissemination.plan_round(now, 19, false);
-        assert_eq!(dissemination.next_round, Some(now));
     }
 }

@@ -15,7 +15,7 @@
 //! | `Checks` | claims that need an answer of the node itself |
 //! | `Reconnect` | nodes to look for: seeds, and those that are gone |
 //! | `Strangers` | hosts of another cluster that send their news here |
-//! | `Dissemination` | broadcasts, which nodes get them, and the time of the next round |
+//! | `Dissemination` | broadcasts and which nodes get them; its `Pace` has the time of the next round |
 //! | `PushPulls` | when states are compared, and the states of others |
 //! | `Joins` | addresses to join |
 //! | `Streams`, `StreamedMessages`, `Paths` | streams, user messages that need one, and the nodes that need them |
@@ -57,6 +57,7 @@ mod members;
 mod merging;
 mod newcomers;
 mod node_table;
+mod pace;
 mod paths;
 mod probes;
 mod proofs;
@@ -212,6 +213,7 @@ impl Gossip {
     pub fn handle_network(&mut self, now: Instant, event: NetworkEvent<'_>) {
         self.cx.now = now;
         self.members.forget_host();
+        self.dissemination.end_packet();
         let (cx, members) = (&mut self.cx, &self.members);
         match event {
             NetworkEvent::Packet { from, payload } => self.handle_packet(from, payload),
@@ -242,6 +244,7 @@ impl Gossip {
     /// handled.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.cx.now = now;
+        self.dissemination.end_packet();
         if let Some(due) = self.next_deadline() {
             self.note_lag(now.saturating_duration_since(due));
         }
@@ -537,6 +540,7 @@ impl Gossip {
                         .greetings
                         .handle_ack(cx, members, ack.seq);
             }
+            Ok(Message::SENT_TO_ALL) => self.dissemination.handle_sent_to_all(members),
             Ok(Message::Nack(sequence)) => self.probes.handle_nack(sequence),
             Ok(Message::Claim(claim)) => {
                 let (checks, many_come) = (&mut self.checks, self.push_pulls.is_catching_up());
@@ -546,9 +550,10 @@ impl Gossip {
                     self.handle_claim(&claim, Trust::Hearsay, Rebroadcast::Yes);
                 }
             }
-            Ok(Message::User(message)) => {
+            Ok(Message::User(user)) => {
                 if !self.is_of_others(from) {
-                    self.cx.emit_message(from, message);
+                    self.dissemination.handle_user_message(message);
+                    self.cx.emit_message(from, user);
                 }
             }
             Err(error) => self.refuse_packet(from, &error.into()),

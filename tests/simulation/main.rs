@@ -8,6 +8,7 @@
 )]
 
 mod agenda;
+mod bursts;
 mod busy;
 mod contacts;
 mod disk;

@@ -1,6 +1,7 @@
 //! Tests of a gossip node: packets, stream events and time go in; packets, streams and events come out.
 
 mod admission;
+mod announcements;
 mod exchanges;
 mod incarnations;
 mod joins;
@@ -110,6 +111,16 @@ impl Scene {
     fn broadcast(&mut self, queue: Queue, message: &[u8]) {
         let options = BroadcastOptions::default();
         self.gossip.broadcast(self.now, queue, message, options);
+    }
+
+    /// Broadcasts a user event of this node.
+    fn announce(&mut self, message: &[u8]) {
+        let options = BroadcastOptions {
+            urgent: true,
+            ..BroadcastOptions::default()
+        };
+        self.gossip
+            .broadcast(self.now, Queue::Events, message, options);
     }
 
     /// Receives a packet with one message.

@@ -2,17 +2,6 @@
 
 use super::*;
 
-/// Broadcasts a user event of this node.
-fn announce(scene: &mut Scene, text: &[u8]) {
-    let options = BroadcastOptions {
-        urgent: true,
-        ..BroadcastOptions::default()
-    };
-    scene
-        .gossip
-        .broadcast(scene.now, Queue::Events, text, options);
-}
-
 /// The user messages in each packet to a node, in the order in which memberlist handles them.
 fn handled(scene: &mut Scene, by: u8) -> Vec<String> {
     let mut scratch = PacketScratch::default();
@@ -39,14 +28,14 @@ fn an_announcement_repeats_the_latest_ones_for_nodes_that_handle_it_first() {
     handled(&mut scene, 2);
     let mut heard = Vec::new();
     for text in [b"1", b"2", b"3"] {
-        announce(&mut scene, text);
+        scene.announce(text);
         scene.wait(Duration::from_millis(10));
         heard.extend(handled(&mut scene, 2));
     }
     assert_eq!(heard, ["1", "1 2", "1 2 3"]);
     // By now, even a busy node has handled them.
     scene.wait(Duration::from_secs(3));
-    announce(&mut scene, b"4");
+    scene.announce(b"4");
     scene.wait(Duration::ZERO);
     assert_eq!(handled(&mut scene, 2).last().unwrap(), "4");
 }
@@ -54,11 +43,11 @@ fn an_announcement_repeats_the_latest_ones_for_nodes_that_handle_it_first() {
 #[test]
 fn a_newcomer_gets_only_what_came_after_it_until_it_can_tell_what_is_old() {
     let mut scene = Scene::quietly_among(0);
-    announce(&mut scene, b"old");
+    scene.announce(b"old");
     scene.broadcast(Queue::Queries, b"question");
     scene.wait(Duration::from_secs(10));
     scene.hear(&Message::Claim(alive("n2", 2, 1)));
-    announce(&mut scene, b"new");
+    scene.announce(b"new");
     let packets = |scene: &mut Scene| {
         let packets = handled(scene, 2);
         packets.into_iter().filter(|packet| !packet.is_empty())

@@ -1,0 +1,53 @@
+//! Events that one of many nodes sends in a row.
+
+use std::time::Duration;
+
+use serfling::cluster::Cluster;
+
+use super::world::World;
+use super::{SECOND, cluster, heard};
+
+const NODES: usize = 100;
+
+/// A cluster in which each node has probed each other one.
+fn settled(seed: u64) -> World {
+    let mut world = cluster(seed, NODES);
+    world.run(2 * NODES as u32 * SECOND);
+    world
+}
+
+fn send(world: &mut World, name: &str) {
+    world.with(7, |serf, now| {
+        serf.user_event(now, name, b"1.2.3", false).unwrap();
+    });
+}
+
+/// Where the nodes share a machine, the packets of the others would hold up the next event.
+#[test]
+fn each_event_of_a_burst_is_everywhere_at_once_and_the_others_forward_little_meanwhile() {
+    let mut world = settled(81);
+    let before = world.packets;
+    for number in 0..10 {
+        let name = format!("deploy-{number}");
+        send(&mut world, &name);
+        world.run(Duration::from_millis(10));
+        assert_eq!(heard(&mut world, &name), [1; NODES], "{name}");
+    }
+    // Ten announcements, and a round of three packets from each node.
+    let packets = (world.packets - before) as usize;
+    assert!(packets < 14 * NODES, "{packets}");
+}
+
+/// Each is the last one so far, so no node can tell that it misses one.
+#[test]
+fn nodes_that_lose_an_announcement_get_the_event_from_others() {
+    let mut world = settled(82);
+    world.network.loss = 0.1;
+    for number in 0..20 {
+        let name = format!("deploy-{number}");
+        send(&mut world, &name);
+        world.run(SECOND / 2);
+        assert_eq!(heard(&mut world, &name), [1; NODES], "{name}");
+        world.run(SECOND);
+    }
+}
