@@ -44,7 +44,7 @@ pub struct BroadcastOptions {
     pub is_join: bool,
     /// Transmissions that it is spared. It goes after broadcasts with fewer.
     pub(crate) spared: u32,
-    /// Whether the node that it comes from has sent it to all nodes.
+    /// Whether the node that it comes from says that it has sent it to all nodes.
     pub(crate) is_sent_to_all: bool,
 }
 
@@ -181,17 +181,18 @@ impl BroadcastQueue {
 
     /// Notes that this message was sent to all nodes, if it is among the broadcasts that this node has sent least.
     pub(super) fn note_sent_to_all(&mut self, message: &[u8]) {
-        let mut latest = self.entries.values_mut().rev().take(SEARCHED_MAX);
-        if let Some(entry) = latest.find(|entry| *entry.message == *message) {
+        let mut least_sent = self.entries.values_mut().rev().take(SEARCHED_MAX);
+        if let Some(entry) = least_sent.find(|entry| *entry.message == *message) {
             entry.is_sent_to_all = true;
         }
     }
 
-    /// What all broadcasts leave of a packet's room, if they fit and each was sent to all nodes.
-    pub(super) fn room_after_repairs(&self, room: usize) -> Option<usize> {
-        self.entries.values().try_fold(room, |room, entry| {
-            let left = room.checked_sub(entry.message.len() + COMPOUND_ENTRY_BYTES);
-            left.filter(|_| entry.is_sent_to_all)
+    /// Whether each broadcast was sent to all nodes, and all fit into this room, in bytes.
+    pub(super) fn has_only_repairs(&self, room: usize) -> bool {
+        let mut bytes = 0;
+        self.entries.values().all(|entry| {
+            bytes += entry.message.len() + COMPOUND_ENTRY_BYTES;
+            entry.is_sent_to_all && bytes <= room
         })
     }
 

@@ -9,8 +9,8 @@
 //! a broadcast would wait for a tick at every hop. Unlike memberlist, this node therefore **announces** its own broadcasts: it sends
 //! them at once to all nodes, and counts that as as many transmissions to those that have answered it. A cluster of n nodes sends
 //! each broadcast n × limit times anyway, so these n − 1 packets are not extra traffic, unless broadcasts arrive faster than rounds:
-//! then several would have shared a packet. Among many nodes, an announcement of events or queries [says](Message::SENT_TO_ALL) if
-//! it goes to all.
+//! then several would have shared a packet. Among many nodes, an announcement of events [says](Message::SENT_TO_ALL) if it goes
+//! to all, and its receivers take their time. They don't with queries, whose answers have a time limit.
 //!
 //! Where many nodes start together, each would tell all others of each, a dozen times. Comparing states costs less and misses
 //! nobody, so while that goes on, the news of joined nodes is sent **sparingly**: last, once, and several together.
@@ -66,7 +66,7 @@ pub(super) struct Dissemination {
     /// Index of the user queue that comes first in the next packet.
     first: usize,
     pace: Pace,
-    /// The packet that is read now went to all nodes, and so did the events and queries that the delegate queues in answer to it.
+    /// The packet that is read now went to all nodes, and so did the events that the delegate queues in answer to it.
     is_sent_to_all: bool,
     /// The nodes that got this node's latest broadcasts, the latest last: see `pick_recipients`.
     recipients: VecDeque<NodeId>,
@@ -315,50 +315,48 @@ impl Dissemination {
         }
     }
 
-    /// Handles that the packet that is read now [went to all nodes](Message::SENT_TO_ALL). This node knows better if they are too many
-    /// for an announcement.
-    pub(super) const fn handle_sent_to_all(&mut self, members: &Members) {
-        self.is_sent_to_all = members.peers_active <= ANNOUNCED_TO_MAX;
+    /// Handles that the sender of the packet that is read now [says](Message::SENT_TO_ALL) that it went to all nodes. That is ignored
+    /// where no announcement says so, and where members hear news only from this node.
+    pub(super) fn handle_sent_to_all(&mut self, cx: &Context, members: &Members) {
+        self.is_sent_to_all = (MANY..=ANNOUNCED_TO_MAX).contains(&members.peers_active)
+            && self.dependents.iter(cx.now).next().is_none();
     }
 
     /// Handles a user message of the packet that is read now. Another node may have been quicker with it than its announcement.
     pub(super) fn handle_user_message(&mut self, message: &[u8]) {
         if self.is_sent_to_all {
-            let [.., queries, events] = &mut self.queues;
-            queries.note_sent_to_all(message);
-            events.note_sent_to_all(message);
+            self.queues[Queue::Events as usize].note_sent_to_all(message);
         }
     }
 
-    /// Handles that other input follows: what is queued from now on is not from the packet before.
-    pub(super) const fn end_packet(&mut self) {
+    /// Handles that new input begins: what is queued from now on is not from the packet before.
+    pub(super) const fn begin_input(&mut self) {
         self.is_sent_to_all = false;
     }
 
-    /// The most pressing kind of broadcast in the queues. `sparingly`: news of nodes can wait, also that of failures.
-    fn waiting(&self, cx: &Context, sparingly: bool) -> Waiting {
+    /// The most pressing kind of broadcast in the queues, if there is any. `sparingly`: news of nodes can wait, also that of failures.
+    fn waiting(&self, cx: &Context, sparingly: bool) -> Option<Waiting> {
         let [.., queries, events] = &self.queues;
-        let mut queues = self.queues.iter();
-        let room = cx.envelope.packet_room();
-        if self.is_pressing(&Queue::ALL) {
-            Waiting::Own
+        let count = self.len();
+        if count == 0 {
+            None
+        } else if self.is_pressing(&Queue::ALL) {
+            Some(Waiting::Own)
         } else if sparingly && queries.is_empty() && events.is_empty() {
-            Waiting::Sparing
-        } else if self.len() > 0
-            && queues
-                .try_fold(room, |room, queue| queue.room_after_repairs(room))
-                .is_some()
-        {
-            Waiting::Repairs
+            Some(Waiting::Sparing)
+        } else if count == events.len() && events.has_only_repairs(cx.envelope.packet_room()) {
+            Some(Waiting::Repairs)
         } else {
-            Waiting::Forwarded
+            Some(Waiting::Forwarded)
         }
     }
 
     /// Schedules a round if there are broadcasts and nodes to send them to. Call it after every change.
     pub(super) fn plan(&mut self, cx: &mut Context, members: &Members, sparingly: bool) {
-        if !self.pace.is_due(cx.now) && members.nodes.len() > 1 && self.len() > 0 {
-            let waiting = self.waiting(cx, sparingly);
+        if !self.pace.is_due(cx.now)
+            && members.nodes.len() > 1
+            && let Some(waiting) = self.waiting(cx, sparingly)
+        {
             self.pace.plan(cx, waiting, members.peers_active);
         }
     }
@@ -374,7 +372,9 @@ impl Dissemination {
         if !self.pace.is_due(cx.now) {
             return;
         }
-        let waiting = self.waiting(cx, sparingly);
+        let Some(waiting) = self.waiting(cx, sparingly) else {
+            return self.pace.skip_round();
+        };
         match self.pace.begin_round(cx, waiting, members.peers_active) {
             Some(Round::Usual(rounds)) => self.gossip(cx, members, rounds as usize, sparingly),
             Some(Round::Announcement) => self.announce(cx, members, sparingly),
@@ -462,14 +462,14 @@ impl Dissemination {
         let room = cx.envelope.packet_room().saturating_sub(longest);
         let limit = self.transmissions(cx, members);
         let (mut news, mut left) = self.take_for_all(room, first, limit, counted);
-        let is_for_all = greets && told >= MANY.max(members.peers_active);
+        let is_for_all = events_press && told >= MANY.max(members.peers_active);
         let mark = is_for_all.then(|| mark_for_all(&mut left)).flatten();
         let end = cx.now + cx.timing.probe_interval;
         self.repeats.add_to(&mut news, left, end);
         for id in ids.iter().chain(pings.iter().map(|(id, _)| id)) {
             self.note_recipient(cx, members, *id);
         }
-        self.pace.note_announced(cx.now, told);
+        self.pace.note_announced(cx.now, told, members.peers_active);
         self.end_round(cx, members, told);
         let oldest = news.oldest();
         let gets_all = |id: &NodeId| members.get(*id).is_none_or(|node| node.since <= oldest);

@@ -25,7 +25,7 @@ const TOLD_AT_ONCE: usize = 4;
 const BYTES_MAX: usize = 1536 * 1024;
 /// Approximate size of a node in the list, without its name, in bytes.
 const JOINER_BYTES: usize = 80;
-/// After all were told, they are not told again for this multiple of the time that it took: nodes may come for hours.
+/// After all were told, they are not told again for this multiple of the time that it took, up to [`APART`]: nodes may come for hours.
 const REST: u32 = 3;
 
 /// The nodes that have joined by this one, and which of them are told.
@@ -57,9 +57,13 @@ impl Joiners {
         if at.ip() != from.ip() && !is_local {
             return;
         }
-        if self.latest.is_some_and(|latest| latest + APART <= now) {
+        let is_telling = self.due.is_some() || !self.open.is_empty();
+        if !is_telling && self.latest.is_some_and(|latest| latest + APART <= now) {
             self.all.clear();
         }
+        // Those that were not told yet come first, or a node that comes now and then would keep them waiting for ever.
+        let told = self.told.min(self.all.len());
+        self.all.rotate_left(told);
         self.all
             .retain(|(known, of)| *known != name || of.ip() != at.ip());
         self.all.push((name, at));
@@ -73,8 +77,7 @@ impl Joiners {
         }
     }
 
-    /// If the list is too large, removes the latest nodes of the host that takes most of it. That host has enough: at least as
-    /// much as the node that was added.
+    /// If the list is too large, removes the latest nodes of the host that takes most of it. No other host loses a node.
     fn make_room(&mut self) {
         let bytes = |name: &NodeName| JOINER_BYTES + name.len();
         let held: usize = self.all.iter().map(|(name, _)| bytes(name)).sum();
@@ -126,7 +129,7 @@ impl Joiners {
         self.open.swap_remove(place);
         if let Some(begun) = self.begun {
             self.due = Some(now);
-            self.not_before = Some(now + (now - begun) * REST);
+            self.not_before = Some(now + APART.min((now - begun) * REST));
         }
     }
 }
@@ -164,11 +167,11 @@ mod tests {
         assert_eq!(joiners.poll_timeout(), None);
         joiners.handle_compared(now, &"n2".into());
         assert_eq!(told(&mut joiners, now), ["n4"]);
-        // Those that were told know nothing of this one.
+        // Those that were told know nothing of this one, but the others know less.
         joiners.add(now, ("n9".into(), addr(9)), addr(9));
         joiners.handle_compared(now, &"n1".into());
         assert!(told(&mut joiners, now).is_empty());
-        assert_eq!(told(&mut joiners, now + QUIET), ["n0"]);
+        assert_eq!(told(&mut joiners, now + QUIET), ["n5"]);
     }
 
     #[test]
@@ -192,6 +195,19 @@ mod tests {
         let took = now - (start + QUIET);
         joiners.add(now, ("late".into(), addr(200)), addr(200));
         assert_eq!(joiners.poll_timeout(), Some(now + took * REST));
+    }
+
+    #[test]
+    fn a_late_node_leaves_nobody_untold() {
+        let now = Instant::now();
+        let mut joiners = joined(now, 20);
+        let first = told(&mut joiners, now + QUIET);
+        let now = now + 2 * APART;
+        joiners.add(now, ("late".into(), addr(200)), addr(200));
+        for name in first {
+            joiners.handle_compared(now, &name.into());
+        }
+        assert_eq!(told(&mut joiners, now + QUIET), ["n4", "n5", "n6", "n7"]);
     }
 
     #[test]

@@ -213,7 +213,7 @@ impl Gossip {
     pub fn handle_network(&mut self, now: Instant, event: NetworkEvent<'_>) {
         self.cx.now = now;
         self.members.forget_host();
-        self.dissemination.end_packet();
+        self.dissemination.begin_input();
         let (cx, members) = (&mut self.cx, &self.members);
         match event {
             NetworkEvent::Packet { from, payload } => self.handle_packet(from, payload),
@@ -244,7 +244,7 @@ impl Gossip {
     /// handled.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.cx.now = now;
-        self.dissemination.end_packet();
+        self.dissemination.begin_input();
         if let Some(due) = self.next_deadline() {
             self.note_lag(now.saturating_duration_since(due));
         }
@@ -540,7 +540,7 @@ impl Gossip {
                         .greetings
                         .handle_ack(cx, members, ack.seq);
             }
-            Ok(Message::SENT_TO_ALL) => self.dissemination.handle_sent_to_all(members),
+            Ok(Message::SENT_TO_ALL) => self.dissemination.handle_sent_to_all(cx, members),
             Ok(Message::Nack(sequence)) => self.probes.handle_nack(sequence),
             Ok(Message::Claim(claim)) => {
                 let (checks, many_come) = (&mut self.checks, self.push_pulls.is_catching_up());

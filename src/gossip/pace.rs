@@ -4,7 +4,7 @@
 //! |---|---|
 //! | a broadcast of this node | at once, in an **announcement** to all. Among many nodes it waits a little, so that broadcasts that come together share it |
 //! | others' broadcasts | in rounds to a few random nodes. After a pause, several rounds are spent at once, so the last node of a large cluster does not wait for a tick of 200 ms |
-//! | … whose sender says that it has announced them to all | slowly, and in part on probes, which are sent anyway. These **repairs** are only for nodes that have lost the packet. Where many nodes share a machine, they would hold up the sender's next announcement |
+//! | … events whose sender says that it has announced them to all | slowly, and in part on probes, which are sent anyway. These **repairs** are only for nodes that have lost the packet. Where many nodes share a machine, they would hold up the sender's next announcement |
 //! | … new events and queries, among more nodes than an announcement reaches | in several rounds at once, even without a pause: most nodes get them in no other way |
 //! | news of joined nodes, while many join | late, and several together |
 //!
@@ -18,7 +18,7 @@ use super::timing::MANY;
 
 /// Most receivers of an announcement.
 pub(super) const ANNOUNCED_TO_MAX: usize = 1024;
-/// After a pause, so many events in a row are as quick as a single one.
+/// So many events in a row are as quick as a single one, if the node has saved up for them: among a thousand nodes, for ten seconds.
 const BURST: u32 = 10;
 
 /// Least delay before an early round that forwards others' broadcasts. Broadcasts that arrive together then share the
@@ -41,8 +41,10 @@ const ROUNDS_AHEAD: u32 = 16;
 const GATHERING: Duration = Duration::from_millis(4);
 /// What each packet of an announcement takes from the allowance. An announcement takes as much as eight packets or more.
 const PACKET_COST: Duration = Duration::from_millis(1);
-/// Least allowance for announcements that can accumulate. In a small cluster, that is more than a burst needs.
-const SAVED_MIN: Duration = Duration::from_millis(200);
+/// Allowance for announcements that can accumulate besides that for a burst.
+const SAVED_BESIDES: Duration = Duration::from_millis(200);
+/// Time between rounds of repairs, for each node: a second among a thousand.
+const REPAIRS_APART_PER_NODE: Duration = Duration::from_millis(1);
 
 /// A token bucket, measured in time.
 #[derive(Debug, Clone, Copy)]
@@ -75,9 +77,14 @@ fn together(nodes: usize) -> Duration {
     }
 }
 
-/// The time between rounds of repairs among this many nodes. So a cluster of any size has a thousand of them a second.
+/// Least time between rounds of repairs among this many nodes.
 fn between_repairs(nodes: usize) -> Duration {
-    PACKET_COST * u32::try_from(nodes).unwrap_or(u32::MAX)
+    REPAIRS_APART_PER_NODE * u32::try_from(nodes).unwrap_or(u32::MAX)
+}
+
+/// What an announcement to this many nodes takes from the allowance.
+fn cost(nodes: usize) -> Duration {
+    PACKET_COST * nodes.clamp(8, ANNOUNCED_TO_MAX) as u32
 }
 
 /// The delay before an announcement to this many nodes.
@@ -96,7 +103,7 @@ pub(super) enum Waiting {
     Own,
     /// Others', or one that was sent before.
     Forwarded,
-    /// Only events and queries that their senders have announced to all, and no more than fit into a packet.
+    /// Only events that their senders have announced to all, and no more than fit into a packet.
     Repairs,
     /// Only news of nodes, while it is sent sparingly.
     Sparing,
@@ -145,9 +152,14 @@ impl Pace {
         self.next_round
     }
 
-    /// Whether a round is due.
-    pub(super) fn is_due(&self, now: Instant) -> bool {
-        self.next_round.is_some_and(|due| due <= now)
+    /// Whether a round is due by this time.
+    pub(super) fn is_due(&self, by: Instant) -> bool {
+        self.next_round.is_some_and(|due| due <= by)
+    }
+
+    /// Drops the round that is due, as probes have taken along what it was for.
+    pub(super) const fn skip_round(&mut self) {
+        (self.next_round, self.is_hurried) = (None, false);
     }
 
     /// Schedules a round for what waits for this many other nodes, unless an earlier one is scheduled.
@@ -160,12 +172,14 @@ impl Pace {
                 allowed.min(self.not_before).max(now + together(nodes))
             }
             Waiting::Forwarded => self.not_before.max(now + together(nodes)),
-            Waiting::Repairs if self.next_round.is_some() => return,
             Waiting::Repairs if self.next_repair > now => self.next_repair.max(self.not_before),
             Waiting::Repairs => {
+                let (earliest, apart) = (now + together(nodes), between_repairs(nodes));
+                if self.is_due(earliest + apart) {
+                    return;
+                }
                 // All nodes have got the announcement in the same moment.
-                let delay = together(nodes) + cx.stagger(between_repairs(nodes));
-                self.not_before.max(now + delay)
+                self.not_before.max(earliest + cx.stagger(apart))
             }
             Waiting::Sparing => {
                 let nodes = u32::try_from(nodes).unwrap_or(u32::MAX);
@@ -219,11 +233,11 @@ impl Pace {
         self.is_hurried = nodes > ANNOUNCED_TO_MAX;
     }
 
-    /// Accounts for an announcement to `told` nodes.
-    pub(super) fn note_announced(&mut self, now: Instant, told: usize) {
-        let cost = PACKET_COST * u32::try_from(told).unwrap_or(u32::MAX).max(8);
-        self.announcements.spend(now, cost);
-        let allowed = self.announcements.next(now, SAVED_MIN.max(cost * BURST));
+    /// Accounts for an announcement to `told` of this many other nodes.
+    pub(super) fn note_announced(&mut self, now: Instant, told: usize, nodes: usize) {
+        self.announcements.spend(now, cost(told));
+        let saved = SAVED_BESIDES + cost(nodes) * BURST;
+        let allowed = self.announcements.next(now, saved);
         // It has more to tell if it waits, and those that forward the last one forward both together.
         self.next_announcement = allowed.max(now + together(told) / 2);
     }

@@ -79,7 +79,7 @@ impl Scene {
                 Some(Round::Announcement) => {
                     let own = std::mem::take(&mut self.own);
                     self.announcements.push((millis, own));
-                    self.pace.note_announced(next, self.nodes);
+                    self.pace.note_announced(next, self.nodes, self.nodes);
                 }
                 None => {}
             }
@@ -125,7 +125,7 @@ fn after_all_were_told_only_an_own_broadcast_does_not_wait_for_a_whole_interval(
 
 #[test]
 fn own_broadcasts_are_announced_at_a_bounded_rate() {
-    for (nodes, ahead) in [(19, 200), (1000, 10_000)] {
+    for (nodes, ahead) in [(19, 390), (1000, 10_200)] {
         let scene = Scene::among(nodes).repeat(30_000, MILLISECOND, Scene::send);
         let packets = scene.announcements.len() * nodes;
         let allowed = 30_000 + ahead;
@@ -141,7 +141,7 @@ fn an_own_broadcast_waits_for_its_announcement_although_a_round_is_due() {
     let mut scene = Scene::among(1000);
     scene.hear();
     scene.wait(90 * MILLISECOND);
-    scene.pace.note_announced(scene.cx.now, 1000);
+    scene.pace.note_announced(scene.cx.now, 1000, 1000);
     scene.send();
     scene.wait(50 * MILLISECOND);
     assert_eq!(scene.announcements, [(140, 1)]);
@@ -160,6 +160,22 @@ fn the_events_of_a_burst_share_announcements_or_each_is_as_quick_as_a_single_one
     assert_eq!(announced(3000), [(4, 2), (54, 8)]);
     let each: Vec<_> = (0..10).map(|event| (100 * event + 4, 1)).collect();
     assert_eq!(announced(100_000), each);
+}
+
+#[test]
+fn an_announcement_to_few_after_a_burst_does_not_hold_up_the_next_one() {
+    let mut scene = Scene::among(1000).repeat(10, 60 * MILLISECOND, Scene::send);
+    scene.pace.note_announced(scene.cx.now, 40, 1000);
+    scene.send();
+    assert_eq!(scene.pace.poll_timeout(), Some(scene.cx.now + GATHERING));
+}
+
+#[test]
+fn repairs_do_not_wait_for_a_round_that_was_planned_for_news_of_joins() {
+    let mut scene = Scene::among(1000);
+    scene.pace.plan(&mut scene.cx, Waiting::Sparing, 1000);
+    let scene = scene.repeat(1, 1100 * MILLISECOND, Scene::hear_announced);
+    assert_eq!(scene.rounds.len(), 1);
 }
 
 #[test]

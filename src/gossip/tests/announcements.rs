@@ -117,6 +117,33 @@ fn the_mark_slows_nothing_down_that_came_in_another_packet() {
 }
 
 #[test]
+fn queries_and_small_clusters_are_as_quick_with_the_mark() {
+    for (others, queue) in [(200, Queue::Queries), (63, Queue::Events)] {
+        let mut scene = at_rest(others);
+        hear_and_forward(&mut scene, &[DEPLOY, Message::SENT_TO_ALL], &[]);
+        scene.broadcast(queue, b"deploy");
+        scene.wait(SOON);
+        assert_eq!(scene.gossip.gauges().broadcasts, 0, "{others}");
+    }
+}
+
+#[test]
+fn the_node_in_the_middle_of_a_star_is_as_quick_with_the_mark() {
+    let mut scene = at_rest(200);
+    let Gossip {
+        cx,
+        members,
+        dissemination,
+        ..
+    } = &mut scene.gossip;
+    cx.now = scene.now;
+    let outer = members.nodes.find("n2").unwrap();
+    while !dissemination.dependents.handle_relayed(cx, members, outer) {}
+    hear_and_forward(&mut scene, &[DEPLOY, Message::SENT_TO_ALL], &[b"deploy"]);
+    assert_eq!(receivers(&mut scene, SOON, &DEPLOY).len(), 11);
+}
+
+#[test]
 fn more_than_a_packet_holds_is_forwarded_at_the_usual_pace() {
     let mut scene = at_rest(200);
     let events = [1, 2].map(|byte| vec![byte; PACKET_BYTES_BUDGET / 2]);
