@@ -136,7 +136,7 @@ impl Effort {
 }
 
 /// Sends bursts of events, each from another node, and follows them. What an event takes is its part of what a pause with a burst
-/// takes beyond the pause before it.
+/// takes beyond as much of the pause before it.
 pub(crate) fn events(
     cluster: &mut Cluster,
     figures: &mut Figures,
@@ -150,7 +150,8 @@ pub(crate) fn events(
     let first = figures.events.len() * bursts;
     for number in first..first + bursts {
         let rest = Effort::now(cluster)?;
-        std::thread::sleep(pause);
+        let rest_begin = Instant::now();
+        std::thread::sleep(BETWEEN_EVENTS);
         let names = (0..count).map(|event| format!("deploy-{number}-{event}"));
         let names: Vec<String> = names.collect();
         let sender = cluster.agents.get(number % nodes).ok_or("no nodes")?;
@@ -163,8 +164,10 @@ pub(crate) fn events(
         let times = cluster.times(begin, &wanted);
         std::thread::sleep(pause.saturating_sub(begin.elapsed()));
         let after = Effort::now(cluster)?;
+        let rests = begin.elapsed().div_duration_f64(begin - rest_begin);
         let beyond = |get: fn(&Effort) -> f64| {
-            (get(&after) - 2.0 * get(&before) + get(&rest)) / count as f64
+            let at_rest = rests * (get(&before) - get(&rest));
+            (get(&after) - get(&before) - at_rest) / count as f64
         };
         events.packets.push(beyond(|effort| effort.packets));
         events.seconds.push(beyond(|effort| effort.seconds));

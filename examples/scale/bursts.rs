@@ -31,7 +31,10 @@ struct Took {
 
 /// Prints a table of the bursts among so many nodes.
 pub(crate) fn print(nodes: usize) {
-    let mut cluster = Cluster::start(nodes, Start::Prepared, Timing::LAN);
+    // Gossip alone has to bring the events. Among ten thousand nodes, push/pulls would take most of the simulation's time.
+    let mut timing = Timing::LAN;
+    timing.push_pull_interval = Duration::from_hours(24);
+    let mut cluster = Cluster::start(nodes, Start::Prepared, timing);
     cluster.idle(WARM_UP);
     println!(
         "| {nodes} nodes, median (worst) | all are everywhere, s | the slowest takes, s | packets for each |\n|---|---|---|---|"
