@@ -22,9 +22,11 @@ pub(crate) fn start(
     figures: &mut Figures,
     at_once: bool,
 ) -> Result<(), Box<dyn Error>> {
+    // Other clusters may have run before this one.
+    let before = packets()?;
     let seconds = cluster.start(figures.count, at_once)?;
     figures.start.push(seconds);
-    let packets = packets()? / figures.count as f64;
+    let packets = (packets()? - before) / figures.count as f64;
     figures.start_packets.push(packets);
     for agent in &cluster.agents {
         figures.start_processor.push(agent.processor_seconds()?);

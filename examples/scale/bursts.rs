@@ -10,9 +10,16 @@ use serfling::node::NodeEvent;
 use crate::cluster::{Cluster, SECOND, Start};
 use crate::statistics::{median, worst};
 
-/// The bursts: so many events, and the milliseconds between them. They come from a program, from a script that calls the command for
-/// each, and from scripts that work in between.
-const BURSTS: [(u32, u64); 5] = [(1, 0), (10, 0), (10, 3), (10, 100), (10, 3000)];
+/// The bursts: so many events, the milliseconds between them, and the percentage of packets that get lost. They come from a program,
+/// from a script that calls the command for each, and from scripts that work in between.
+const BURSTS: [(u32, u64, u32); 6] = [
+    (1, 0, 0),
+    (10, 0, 0),
+    (10, 3, 0),
+    (10, 100, 0),
+    (10, 3000, 0),
+    (1, 0, 1),
+];
 const REPETITIONS: usize = 3;
 /// After this time, nodes have passed on a burst, and saved up for the next one.
 const PAUSE: Duration = Duration::from_secs(12);
@@ -39,7 +46,8 @@ pub(crate) fn print(nodes: usize) {
     println!(
         "| {nodes} nodes, median (worst) | all are everywhere, s | the slowest takes, s | packets for each |\n|---|---|---|---|"
     );
-    for (count, millis) in BURSTS {
+    for (count, millis, lost) in BURSTS {
+        cluster.world.network.loss = f64::from(lost) / 100.0;
         let apart = Duration::from_millis(millis);
         let all: Vec<Took> = (0..REPETITIONS)
             .map(|_| burst(&mut cluster, count, apart))
@@ -49,7 +57,7 @@ pub(crate) fn print(nodes: usize) {
             format!("{:.digits$} ({:.digits$})", median(&values), worst(&values))
         };
         println!(
-            "| {count} events, {apart:?} apart | {} | {} | {} |",
+            "| {count} events, {apart:?} apart, {lost} % lost | {} | {} | {} |",
             cell(3, |took| took.complete),
             cell(3, |took| took.slowest),
             cell(0, |took| took.packets)
