@@ -400,10 +400,9 @@ fn keys_are_rotated_in_a_cluster_of_both_kinds() {
     );
 
     // A member that does not follow stops it, and everybody can still talk.
-    let child = rustix::process::Pid::from_child(&theirs.child);
-    rustix::process::kill_process(child, rustix::process::Signal::STOP).unwrap();
+    theirs.signal(rustix::process::Signal::STOP);
     let ((_, status), said) = keys("-rotate");
-    rustix::process::kill_process(child, rustix::process::Signal::CONT).unwrap();
+    theirs.signal(rustix::process::Signal::CONT);
     assert_eq!(status, Some(1));
     assert!(
         said.contains("Failed to gather member keys") || said.contains("locked out"),

@@ -72,10 +72,9 @@ fn an_agent_that_hangs_is_not_shown_as_alive() {
     let agent = Agent::start(Kind::Serfling, &[]);
     let mut top = Terminal::run(&["top"], agent.rpc_port);
     top.wait_text(&["Members 1-1 of 1", "here"]);
-    let child = rustix::process::Pid::from_child(&agent.child);
-    rustix::process::kill_process(child, Signal::STOP).unwrap();
+    agent.signal(Signal::STOP);
     top.wait_text(&["No answer for", "from n1; this is the last known state"]);
-    rustix::process::kill_process(child, Signal::CONT).unwrap();
+    agent.signal(Signal::CONT);
     top.wait_text(&["n1 at 127.0.0.1:", "health 0"]);
     top.press(b"q");
     assert!(top.wait_exit().success());

@@ -6,6 +6,8 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::sync::{LazyLock, OnceLock};
 use std::time::Duration;
 
+use rustix::io::retry_on_intr;
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use serfling::client::{Client, Options};
 
 pub(crate) use super::ports::free_port;
@@ -217,7 +219,7 @@ impl Agent {
         client
     }
 
-    pub fn signal(&self, signal: rustix::process::Signal) {
+    pub fn signal(&self, signal: Signal) {
         self::signal(self.child.id(), signal);
     }
 
@@ -291,11 +293,14 @@ fn new_folder() -> tempfile::TempDir {
     tempfile::tempdir().expect("a folder")
 }
 
-/// Sends a signal to a process that this one has started.
-pub(crate) fn signal(process: u32, signal: rustix::process::Signal) {
-    let pid = i32::try_from(process)
-        .ok()
-        .and_then(rustix::process::Pid::from_raw);
-    rustix::process::kill_process(pid.expect("a process number"), signal)
-        .expect("the signal is sent");
+/// Sends a signal to a process that this one has started. With `STOP`, it returns when the process has stopped: on a busy machine,
+/// other threads of Serf's agent go on answering until the one that gets the signal has its turn.
+pub(crate) fn signal(process: u32, signal: Signal) {
+    let pid = i32::try_from(process).ok().and_then(Pid::from_raw);
+    let pid = pid.expect("a process number");
+    kill_process(pid, signal).expect("the signal is sent");
+    if signal == Signal::STOP {
+        let until = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        retry_on_intr(|| waitid(WaitId::Pid(pid), until)).expect("it stops");
+    }
 }
