@@ -64,6 +64,8 @@ pub(super) enum Action {
     Verify(NodeName),
     /// Believe an encoded claim, which was checked.
     Believe(Vec<u8>),
+    /// Has members ping the node of this name and address, and pass on its ack with this number.
+    PingThroughOthers(NodeName, SocketAddr, u32),
     /// Join the node at this address, for [`Reconnect`](super::reconnect::Reconnect).
     Join(Wanted, String),
     /// Handle the end of a join.

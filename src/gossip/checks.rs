@@ -11,7 +11,8 @@
 //! | [rival](Question::IsRival): another node with this node's name | it was here first | the name is this node's |
 //!
 //! A node is asked by pings with its name, so another one that has the address now says nothing. Only a new node is asked by a
-//! *peek*, a push/pull without any nodes: the answer has to list this node.
+//! *peek*, a push/pull without any nodes: the answer has to list this node. One that has returned may answer through others, as to a
+//! probe: in a star, the outer nodes never reach each other.
 //!
 //! What others say of a node may be newer than what is being checked: it refutes suspicions, and each refutation is a new claim. So the
 //! newest one counts when the answer comes.
@@ -33,6 +34,8 @@ use crate::model::NodeName;
 
 /// Unanswered pings after which the answer is no. With 20 % packet loss, one of 200 live nodes answers none of them.
 const PINGS_MAX: u32 = 5;
+/// After so many, a node that is said to have returned is pinged through others too.
+const PINGS_ALONE: u32 = 2;
 /// Pings within the probe timeout.
 const PINGS_PER_TIMEOUT: u32 = 3;
 /// Most checks with the same question. A quarter of them can be because nodes may be invented.
@@ -338,6 +341,10 @@ impl Checks {
             } else {
                 // It may be dead or invented, so no broadcasts are piggybacked.
                 cx.send_alone(check.at, &members.ping(check.sequence, &check.name));
+            }
+            if check.question == Question::HasReturned && check.silences == PINGS_ALONE + 1 {
+                let name = check.name.clone();
+                cx.act(Action::PingThroughOthers(name, check.at, check.sequence));
             }
             check.next = now + cx.timing.probe_timeout / PINGS_PER_TIMEOUT;
             self.wake(check.next);

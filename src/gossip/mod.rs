@@ -436,6 +436,9 @@ impl Gossip {
                         self.handle_claim(&claim, Trust::Checked, Rebroadcast::Yes);
                     }
                 }
+                Action::PingThroughOthers(name, at, sequence) => {
+                    probes::ping_through_others(cx, members, &self.paths, (&name, at), sequence);
+                }
                 Action::Join(wanted, address) => {
                     let whose = JoinFor::Node;
                     self.joins

@@ -39,7 +39,6 @@ const RELAYS_MAX: usize = 1024;
 
 /// The current probe, with the member as it was known when the probe began.
 struct Probe {
-    id: NodeId,
     name: NodeName,
     addr: SocketAddr,
     incarnation: u32,
@@ -185,7 +184,6 @@ impl Probes {
         let timeout = cx.now + cx.timing.probe_timeout;
         let end = cx.now + cx.awareness.scale(cx.timing.probe_interval);
         let probe = Probe {
-            id,
             name: node.info.name.clone(),
             addr: node.info.socket_addr(),
             incarnation: node.incarnation,
@@ -469,42 +467,11 @@ impl Probes {
             return;
         };
         debug!("memberlist: Failed ping: {} (timeout reached)", probe.name);
-        // Verified nodes are preferred: an invented node sends no nack, which would worsen this node's health score. And among
-        // sites that reach only one in the middle, only that one can help.
-        let nodes = &members.nodes;
-        let count = cx.timing.indirect_checks;
-        let can_help = |id: NodeId, node: &Node| {
-            id != LOCAL && id != probe.id && node.state == NodeState::Alive
-        };
-        let mut helpers = nodes.pick_known_first(&mut cx.rng, count, |id, node| {
-            let addr = node.info.socket_addr();
-            can_help(id, node) && paths.packets_to(addr) == Packets::Arrive
-        });
-        if helpers.len() < count {
-            let others = nodes.pick_known_first(&mut cx.rng, count - helpers.len(), |id, node| {
-                can_help(id, node) && !helpers.contains(&id)
-            });
-            helpers.extend(others);
-        }
-        let mut nacks_expected = 0;
-        let mut relays = Vec::new();
-        for id in helpers {
-            let Some(helper) = members.get(id) else {
-                continue;
-            };
-            let nack = helper.info.protocol.max >= NACK_PROTOCOL_MIN;
-            nacks_expected += u32::from(nack);
-            relays.push((&*helper.info.name).into());
-            let message = Message::IndirectPing(Ping {
-                seq: probe.sequence,
-                target: Some(probe.addr.ip()),
-                port: probe.addr.port(),
-                node: Cow::Borrowed(&probe.name),
-                nack,
-                ..members.source()
-            });
-            cx.send(helper.info.socket_addr(), Some(id), message.to_bytes());
-        }
+        let target = (&probe.name, probe.addr);
+        let helpers = ping_through_others(cx, members, paths, target, probe.sequence);
+        let nacks_expected = helpers.iter().filter(|helper| sends_nacks(helper)).count() as u32;
+        let relays = helpers.iter().map(|helper| (&*helper.info.name).into());
+        let relays = relays.collect();
         let stream = (probe.protocol_max >= TCP_PING_PROTOCOL_MIN).then(|| {
             let sequence = probe.sequence;
             let ping = members.ping(sequence, &probe.name);
@@ -576,6 +543,55 @@ impl Probes {
             cx.send_alone(relay.to, &Message::Nack(relay.sequence).to_bytes());
         }
     }
+}
+
+/// Whether a node says so if it has pinged another one in vain.
+fn sends_nacks(node: &Node) -> bool {
+    node.info.protocol.max >= NACK_PROTOCOL_MIN
+}
+
+/// Has a few members ping the node of this name and address, and pass on its ack with this number. Returns these members.
+pub(super) fn ping_through_others<'a>(
+    cx: &mut Context,
+    members: &'a Members,
+    paths: &Paths,
+    (name, at): (&NodeName, SocketAddr),
+    sequence: u32,
+) -> Vec<&'a Node> {
+    // Verified nodes are preferred: an invented node sends no nack, which would worsen this node's health score. And among
+    // sites that reach only one in the middle, only that one can help.
+    let nodes = &members.nodes;
+    let count = cx.timing.indirect_checks;
+    let can_help = |id: NodeId, node: &Node| {
+        id != LOCAL && node.info.name != *name && node.state == NodeState::Alive
+    };
+    let mut ids = nodes.pick_known_first(&mut cx.rng, count, |id, node| {
+        let addr = node.info.socket_addr();
+        can_help(id, node) && paths.packets_to(addr) == Packets::Arrive
+    });
+    if ids.len() < count {
+        let others = nodes.pick_known_first(&mut cx.rng, count - ids.len(), |id, node| {
+            can_help(id, node) && !ids.contains(&id)
+        });
+        ids.extend(others);
+    }
+    let mut helpers = Vec::new();
+    for id in ids {
+        let Some(helper) = members.get(id) else {
+            continue;
+        };
+        let message = Message::IndirectPing(Ping {
+            seq: sequence,
+            target: Some(at.ip()),
+            port: at.port(),
+            node: Cow::Borrowed(name),
+            nack: sends_nacks(helper),
+            ..members.source()
+        });
+        cx.send(helper.info.socket_addr(), Some(id), message.to_bytes());
+        helpers.push(helper);
+    }
+    helpers
 }
 
 #[cfg(test)]

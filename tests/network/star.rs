@@ -42,5 +42,9 @@ fn star(kind: Kind) {
         in_a_row = if is_everywhere() { in_a_row + 1 } else { 0 };
         in_a_row == EVENTS
     });
-    together(PATIENCE, &all);
+    // Serf's agent takes a member back only when it compares its state with the one in the middle, and chooses its partners at random.
+    let ours = || (nodes.iter().enumerate()).filter(|(at, _)| *at != 1 || kind == Serfling);
+    until("our agents see all", 2 * PATIENCE, &all, || {
+        ours().all(|(_, node)| node.alive().len() == nodes.len())
+    });
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use serfling::cluster::{Cluster, Output};
+use serfling::gossip::internals::{Claim, Message};
 use serfling::model::{Event, MemberEventKind, QueryRequest};
 use serfling::node::NodeEvent;
 
@@ -86,6 +87,23 @@ fn in_a_star_nobody_is_taken_for_failed() {
         for node in 0..count {
             assert!(!blamed(&mut world, node, 0), "n{node} blamed somebody");
         }
+    }
+}
+
+/// A member that fails again before it has answered is taken back only once it answers, which it can't do directly.
+#[test]
+fn in_a_star_a_member_that_comes_and_goes_is_taken_back() {
+    for seed in 81..84 {
+        let mut world = star(seed, 4);
+        world.run(60 * SECOND);
+        let said_by_serf = |world: &mut World, incarnation| {
+            let dead = Message::Claim(Claim::dead("n3", incarnation, "n2"));
+            world.inject(0, World::addr(2), dead.to_bytes());
+            world.run(SECOND / 4);
+        };
+        (1..=4).for_each(|incarnation| said_by_serf(&mut world, incarnation));
+        assert!(failures(&mut world, 1, 3) >= 2);
+        world.run_until(60 * SECOND, World::converged);
     }
 }
 

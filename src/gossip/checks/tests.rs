@@ -66,6 +66,7 @@ impl Scene {
             results.push(match action {
                 Action::Verify(name) => format!("{name} is verified"),
                 Action::Suspect { name, .. } => format!("{name} is suspected"),
+                Action::PingThroughOthers(name, ..) => format!("others ping {name}"),
                 Action::Believe(claim) => match Message::decode(&claim) {
                     Ok(Message::Claim(claim)) => format!("{} lives", claim.node),
                     other => panic!("{other:?}"),
@@ -115,7 +116,7 @@ fn an_answer_or_a_silence_has_one_meaning() {
         (is_alive, &[2], &["n2 is verified"]),
         (is_alive, &[], &["n2 is suspected"]),
         (has_returned, &[9], &["n9 lives", "n9 is verified"]),
-        (has_returned, &[], &[]),
+        (has_returned, &[], &["others ping n9"]),
         (has_moved, &[9], &["n2 lives"]),
         (has_moved, &[2], &[]),
         (has_moved, &[2, 9], &[]),
