@@ -1,6 +1,7 @@
 //! Compares command lines with Serf's: its CLI and ours, against agents of both kinds.
 
 use std::process::{Command, Output, Stdio};
+use std::sync::Mutex;
 
 use crate::common::agent::{Agent, Kind};
 use crate::common::cli::{outcome, run};
@@ -312,18 +313,28 @@ fn an_answer_that_does_not_come_is_explained() {
     let theirs = Agent::join_with(Kind::Reference, &ours, "n3", &[big]);
     for (asked, told) in [(&ours, true), (&other, true), (&theirs, false)] {
         wait_for_three(asked);
-        // All at once, as each lasts for its whole time.
+        // All at once, as each lasts for its whole time. But Serf's agent may give queries that come together the same Lamport time,
+        // and then reports no answers to one of them.
+        let turn = Mutex::new(());
+        let wait_for_turn = || (!told).then(|| turn.lock().unwrap());
         let (outputs, said_on_terminal) = std::thread::scope(|scope| {
             let line = |name| ["query", "-timeout=6s", name];
-            let ask = |(kind, name)| scope.spawn(move || run(kind, asked.rpc_port, &line(name)));
+            let ask = |(kind, name)| {
+                scope.spawn(move || {
+                    let _turn = wait_for_turn();
+                    run(kind, asked.rpc_port, &line(name))
+                })
+            };
             let outputs = [
                 (Kind::Serfling, "big"),
                 (Kind::Serfling, "bad"),
                 (Kind::Reference, "big"),
             ]
             .map(ask);
+            let turn = wait_for_turn();
             let mut terminal = Terminal::run(&line("big"), asked.rpc_port);
             terminal.wait_exit();
+            drop(turn);
             let outputs = outputs.map(|output| output.join().unwrap());
             (outputs, terminal.written_text())
         });
