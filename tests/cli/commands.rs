@@ -313,8 +313,8 @@ fn an_answer_that_does_not_come_is_explained() {
     let theirs = Agent::join_with(Kind::Reference, &ours, "n3", &[big]);
     for (asked, told) in [(&ours, true), (&other, true), (&theirs, false)] {
         wait_for_three(asked);
-        // All at once, as each lasts for its whole time. But Serf's agent may give queries that come together the same Lamport time,
-        // and then reports no answers to one of them.
+        // All at once, as each lasts for its whole time. But Serf's agent gets them one at a time: of queries that came
+        // together, it has reported no answers to one.
         let turn = Mutex::new(());
         let wait_for_turn = || (!told).then(|| turn.lock().unwrap());
         let (outputs, said_on_terminal) = std::thread::scope(|scope| {
