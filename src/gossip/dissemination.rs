@@ -605,7 +605,8 @@ impl Dissemination {
     }
 
     /// Sends a message to a member, with as much as fits of [what it may hear](Self::news_for). That counts as transmissions,
-    /// unless it has most likely received it already or the packet may not arrive.
+    /// unless it has most likely received it already or the packet may not arrive. Nor does it while an announcement waits: its
+    /// broadcasts would be no news any more, and go to a few nodes only.
     pub(super) fn send(
         &mut self,
         cx: &mut Context,
@@ -616,7 +617,7 @@ impl Dissemination {
     ) {
         let room = cx.envelope.packet_room();
         let room = room.saturating_sub(message.len() + COMPOUND_ENTRY_BYTES);
-        let counted = arrives && !self.recipients.contains(&id);
+        let counted = arrives && !self.recipients.contains(&id) && !self.is_pressing(&Queue::ALL);
         let mut messages: Vec<SharedMessage> = vec![message.into()];
         messages.extend(self.news_for(cx, members, id, room, counted));
         if messages.len() > 1 {

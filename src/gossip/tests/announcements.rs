@@ -70,6 +70,23 @@ fn an_announcement_that_leaves_out_a_node_does_not_say_that_it_goes_to_all() {
 }
 
 #[test]
+fn an_ack_that_takes_an_event_along_does_not_replace_its_announcement() {
+    let mut scene = at_rest(100);
+    scene.announce(b"deploy");
+    for last in 2..30 {
+        let ping = Ping {
+            node: "me".into(),
+            source_node: format!("n{last}").into(),
+            source_addr: Some(addr(last).ip()),
+            source_port: addr(last).port(),
+            ..Ping::default()
+        };
+        scene.hear(&Message::Ping(ping));
+    }
+    assert_eq!(receivers(&mut scene, SOON, &DEPLOY).len(), 100);
+}
+
+#[test]
 fn a_full_packet_is_announced_without_the_mark() {
     let mut scene = at_rest(100);
     let event = vec![7; scene.envelope.packet_room() - COMPOUND_ENTRY_BYTES - 1];

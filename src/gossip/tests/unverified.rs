@@ -211,7 +211,9 @@ fn news_is_sent_to_all_at_once_and_to_invented_nodes_three_times() {
         scene.wait(Duration::from_millis(4));
         let packets = scene.packets();
         let told = |message: &[u8]| matches!(Message::decode(message), Ok(Message::User(text)) if text == [news; 9]);
-        receivers.push(packets.iter().filter(|(_, message)| told(message)).count());
+        let told = packets.iter().filter(|(_, message)| told(message));
+        let told: std::collections::HashSet<_> = told.map(|(to, _)| to).collect();
+        receivers.push(told.len());
         let mut pings = 0;
         for (to, message) in packets {
             if let Ok(Message::Ping(Ping { seq, .. })) = Message::decode(&message) {
