@@ -123,8 +123,10 @@ pub(super) struct Reconnect {
     eager_until: Instant,
     /// Earliest time of the next join of a node that has answered.
     join_from: Instant,
-    /// What the joins and peeks under way are for.
-    streams: Vec<Wanted>,
+    /// What the joins under way are for.
+    joins: Vec<Wanted>,
+    /// The nodes that are being peeked at. Where nothing answers, that takes seconds, in which the network may heal: so pings go on.
+    peeks: Vec<NodeName>,
     /// Addresses that nodes have left which have returned since the last round. Others may be there now.
     vacated: Vec<SocketAddr>,
     /// Number of nodes that are gone and never answered.
@@ -144,7 +146,8 @@ impl Reconnect {
             seeds_due: (!seeds.is_empty()).then(|| now + SEED_INTERVAL.mul_f64(rng.random())),
             eager_until: now + EAGER_TIME,
             join_from: now,
-            streams: Vec::new(),
+            joins: Vec::new(),
+            peeks: Vec::new(),
             vacated: Vec::new(),
             gone_unverified: 0,
             stopped: false,
@@ -339,7 +342,7 @@ impl Reconnect {
                 rests => living * rounds_at_rest(rests.min(GONE_RESTS_MAX)),
             };
             let is_chosen = cx.rng.random::<f64>() * rounds < 1.0;
-            if is_chosen && !self.streams.contains(&Wanted::Gone(name.clone())) {
+            if is_chosen && !self.joins.contains(&Wanted::Gone(name.clone())) {
                 // Those that were not asked for longest come first.
                 chosen.push((gone.asked, cx.rng.random::<u32>(), name.clone()));
             }
@@ -376,8 +379,9 @@ impl Reconnect {
         let rests = gone.rests > 0;
         // A quarter of the questions to a node that was silent before are peeks.
         let peeks = rests || was_silent && cx.rng.random::<f64>() < 0.25;
-        if peeks && self.streams.len() < PEEKS_MAX {
-            self.streams.push(Wanted::Gone(name.clone()));
+        let has_room = self.joins.len() + self.peeks.len() < PEEKS_MAX;
+        if peeks && has_room && !self.peeks.contains(name) {
+            self.peeks.push(name.clone());
             let peek = Peek::Gone(name.clone());
             cx.open(to, Purpose::Exchange(Exchange::Peek(peek)));
         } else if !rests {
@@ -402,7 +406,7 @@ impl Reconnect {
             // One that does not refuse may be asked again before the last attempt has ended: the network may have healed. Half of the
             // room stays for peeks.
             let is_of_seed = |wanted: &&Wanted| matches!(wanted, Wanted::Seed(_));
-            if self.streams.iter().filter(is_of_seed).count() >= PEEKS_MAX / 2 {
+            if self.joins.iter().filter(is_of_seed).count() >= PEEKS_MAX / 2 {
                 return;
             }
             let Some(seed) = self.seeds.get(&text) else {
@@ -427,7 +431,7 @@ impl Reconnect {
 
     fn join(&mut self, cx: &mut Context, wanted: Wanted, address: String) {
         debug!("memberlist: looking for a node at {address}");
-        self.streams.push(wanted.clone());
+        self.joins.push(wanted.clone());
         cx.act(Action::Join(wanted, address));
     }
 }
@@ -442,7 +446,7 @@ impl Reconnect {
 
     /// Handles the end of a peek. `is_ours` tells whether the node there belongs to this cluster; it is `None` without an answer.
     pub(super) fn handle_peek(&mut self, cx: &mut Context, name: &NodeName, is_ours: Option<bool>) {
-        self.end_stream(&Wanted::Gone(name.clone()));
+        self.peeks.retain(|peeked_at| peeked_at != name);
         match is_ours {
             Some(true) => self.handle_sign(cx, name),
             Some(false) => {
@@ -465,7 +469,7 @@ impl Reconnect {
         let wanted = Wanted::Gone(name.clone());
         if let Some(to) = to
             && cx.now >= self.join_from
-            && !self.streams.contains(&wanted)
+            && !self.joins.contains(&wanted)
         {
             info!("serf: {name} answers at {to}; comparing states with it");
             self.join_from = cx.now + EAGER_INTERVAL;
@@ -484,7 +488,9 @@ impl Reconnect {
         failures: &[String],
         answered: bool,
     ) -> bool {
-        self.end_stream(wanted);
+        if let Some(at) = self.joins.iter().position(|open| open == wanted) {
+            self.joins.swap_remove(at);
+        }
         let rested = match wanted {
             Wanted::Seed(text) => {
                 let leaves = self.has_left(&tried);
@@ -546,13 +552,6 @@ impl Reconnect {
             if is_first {
                 cx.emit(GossipEvent::SeedAnswered(text.clone()));
             }
-        }
-    }
-
-    /// Notes that a join or a peek has ended.
-    fn end_stream(&mut self, wanted: &Wanted) {
-        if let Some(at) = self.streams.iter().position(|open| open == wanted) {
-            self.streams.swap_remove(at);
         }
     }
 }

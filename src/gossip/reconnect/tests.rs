@@ -169,6 +169,20 @@ fn looks_that_last_hold_up_no_joins() {
     assert!(scene.answer(&asked));
 }
 
+/// The network may heal while a connection is still being tried.
+#[test]
+fn a_node_is_pinged_and_joined_while_a_look_at_it_lasts() {
+    let mut scene = Scene::new(0, &[]);
+    scene.lose(9);
+    assert!(scene.pass(60 * SECOND, Peeks::Last).contains(&Asked::Peek));
+    let asked = scene.pass(5 * SECOND, Peeks::Last);
+    assert!(
+        asked.len() >= 5 && !asked.contains(&Asked::Peek),
+        "{asked:?}"
+    );
+    assert!(scene.answer(&asked));
+}
+
 #[test]
 fn a_stranger_at_the_address_of_a_node_that_is_gone_is_hardly_ever_asked() {
     let mut scene = Scene::new(1, &[]);
