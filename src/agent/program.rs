@@ -301,7 +301,7 @@ impl Program {
             NodeEvent::Child(job, event) => self.handlers.handle_child(now, job, event),
             NodeEvent::Output(Output::Evicted { reason }) => {
                 error!(
-                    "agent: {reason}: start this one with another name (-node=NAME), or, if this node moved, restart it once its old address shows as failed"
+                    "agent: {reason}: start this one with another name (-node=NAME), or stop the other one"
                 );
                 self.exit = Exit::Abrupt;
             }

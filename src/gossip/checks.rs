@@ -11,8 +11,8 @@
 //! | [rival](Question::IsRival): another node with this node's name | it was here first | the name is this node's |
 //!
 //! A node is asked by pings with its name, so another one that has the address now says nothing. Only a new node is asked by a
-//! *peek*, a push/pull without any nodes: the answer has to list this node. One that has returned may answer through others, as to a
-//! probe: in a star, the outer nodes never reach each other.
+//! *peek*, a push/pull without any nodes: the answer has to list this node. A member may answer through others, as to a probe: in a
+//! star, the outer nodes never reach each other.
 //!
 //! What others say of a node may be newer than what is being checked: it refutes suspicions, and each refutation is a new claim. So the
 //! newest one counts when the answer comes.
@@ -34,7 +34,7 @@ use crate::model::NodeName;
 
 /// Unanswered pings after which the answer is no. With 20 % packet loss, one of 200 live nodes answers none of them.
 const PINGS_MAX: u32 = 5;
-/// After so many, a node that is said to have returned is pinged through others too.
+/// After so many, a member is pinged through others too.
 const PINGS_ALONE: u32 = 2;
 /// Pings within the probe timeout.
 const PINGS_PER_TIMEOUT: u32 = 3;
@@ -61,6 +61,13 @@ enum Question {
     KnowsMore,
     /// Does it have this node's name?
     IsRival,
+}
+
+impl Question {
+    /// Whether an answer through another member is as good as a direct one. It is not where a stream is needed.
+    const fn takes_detour(self) -> bool {
+        !matches!(self, Self::IsMember | Self::KnowsMore)
+    }
 }
 
 /// What others say of a node. It counts if the answer confirms it.
@@ -342,7 +349,7 @@ impl Checks {
                 // It may be dead or invented, so no broadcasts are piggybacked.
                 cx.send_alone(check.at, &members.ping(check.sequence, &check.name));
             }
-            if check.question == Question::HasReturned && check.silences == PINGS_ALONE + 1 {
+            if check.question.takes_detour() && check.silences == PINGS_ALONE + 1 {
                 let name = check.name.clone();
                 cx.act(Action::PingThroughOthers(name, check.at, check.sequence));
             }
@@ -392,11 +399,11 @@ impl Checks {
                     });
                 }
             }
+            Question::IsRival => cx.emit(GossipEvent::Unrivalled),
             Question::HasReturned
             | Question::HasMoved
             | Question::IsMember
-            | Question::KnowsMore
-            | Question::IsRival => {}
+            | Question::KnowsMore => {}
         }
     }
 

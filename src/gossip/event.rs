@@ -79,6 +79,8 @@ pub enum GossipEvent {
     Verified(NodeName),
     /// The node at this address has this node's name, and keeps it: see [`Gossip::challenge`](super::Gossip::challenge).
     Outranked(SocketAddr),
+    /// No node of this one's name answers at the address that was [challenged](super::Gossip::challenge).
+    Unrivalled,
     /// The first of the configured seeds has answered, or is a member already.
     SeedAnswered(NodeName),
     /// A seed does not answer. This comes once, and again if it has answered since.

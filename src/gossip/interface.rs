@@ -171,7 +171,7 @@ impl Gossip {
     }
 
     /// Checks whether the node at this address really has this node's name, from `at` on. If it does,
-    /// [`GossipEvent::Outranked`] follows.
+    /// [`GossipEvent::Outranked`] follows, and otherwise [`GossipEvent::Unrivalled`].
     pub fn challenge(&mut self, at: Instant, rival: SocketAddr) {
         self.checks
             .challenge(&mut self.cx, &self.members, at, rival);

@@ -3,10 +3,12 @@
 //! The node that the majority knows stays; the other one leaves. Source: hashicorp/serf, `serf/serf.go`
 //! (`handleNodeConflict`, `resolveNodeConflict`) and `serf/internal_query.go` (`handleConflict`).
 //!
-//! A few forged packets could evict a node from a cluster of Serf. Three rules prevent that here:
+//! A few forged packets could evict a node from a cluster of Serf. Four rules prevent that here:
 //! - Only active members that have answered this node before can vote, once each, from their own address.
 //! - A member only votes for a node that has answered it at the address it has for it, and asks it first if necessary.
-//! - A node leaves only if more than half of all possible voters know the other one.
+//! - A node leaves only if more than half of all possible voters know the other one. A member from which no packets arrive is
+//!   no possible voter: in a star, the one in the middle decides.
+//! - It leaves only once the other one has answered. If it has restarted at another address, the members vote for its former self.
 //!
 //! A node that looks for its cluster is told that it has found it only once its name is undisputed: programs decide then, by their
 //! names among other things.
@@ -47,23 +49,46 @@ enum Search {
     Disputed(NodeName),
 }
 
+/// The answers in a vote.
+#[derive(Debug, Default, Clone, Copy)]
+struct Tally {
+    answers: u32,
+    /// How many of them are for this node.
+    ours: u32,
+}
+
+impl Tally {
+    /// Whether a node has lost this vote, in which `voters` members could have answered.
+    const fn is_lost(self, voters: u32) -> bool {
+        !self.is_won() && self.answers - self.ours > voters / 2
+    }
+
+    const fn is_won(self) -> bool {
+        self.ours > self.answers / 2
+    }
+}
+
+/// How far a vote has come.
+#[derive(Debug, Default)]
+enum Vote {
+    #[default]
+    None,
+    Open(Tally),
+    /// The winner is asked whether it is there.
+    Lost(Tally),
+}
+
 /// The vote on this node's name.
 #[derive(Debug, Default)]
 pub(super) struct NameConflict {
     search: Search,
-    /// Answers in the current vote, and how many of them are for this node.
-    vote: Option<(u32, u32)>,
+    vote: Vote,
     /// Number of votes about the current conflict.
     votes: u8,
     /// The latest other node with this node's name.
     rival: Option<SocketAddr>,
     /// Conflict queries of others that are answered once the node of this name has answered.
     owed: Vec<(NodeName, QueryId)>,
-}
-
-/// Whether a node has to go after this vote, in which `voters` members could have answered.
-const fn is_outvoted((answers, ours): (u32, u32), voters: u32) -> bool {
-    ours <= answers / 2 && answers - ours > voters / 2
 }
 
 /// The search for the cluster.
@@ -161,33 +186,47 @@ impl NameConflict {
             let lower = cx.gossip.advertise() < rival;
             let wait = age.min(AGE_MAX) + if lower { LOWER_WAITS } else { Duration::ZERO };
             cx.gossip.challenge(cx.now + wait, rival);
-        } else if self.vote.is_none() {
+        } else if matches!(self.vote, Vote::None) {
             self.votes = 0;
             have_them_vote(cx);
         }
     }
 
-    /// Handles that the other node with this node's name was there first, unless there are members that can vote now.
+    /// Handles that the other node with this node's name is there. It stays if it has won the vote, or if nobody can vote.
     pub(super) fn handle_outranked(
         &mut self,
         cx: &mut Context,
         members: &Members,
         rival: SocketAddr,
     ) {
-        if members.list.has_company() {
+        let name = &cx.config.name;
+        let reason = if let Vote::Lost(Tally { answers, ours }) = self.vote {
+            warn!("serf: minority in name conflict resolution, quiting [{ours} / {answers}]");
+            format!(
+                "another node at {rival} has the name '{name}' ({ours} of {answers} nodes know this one by it)"
+            )
+        } else if members.list.has_company() {
             self.rival = Some(rival);
             return self.settle(cx, members);
-        }
-        let name = &cx.config.name;
-        let reason = format!("another node at {rival} has the name '{name}' and was there first");
+        } else {
+            format!("another node at {rival} has the name '{name}' and was there first")
+        };
         cx.outputs.push(Output::Evicted { reason });
+    }
+
+    /// Handles that the other node with this node's name does not answer. The members will find that out too, or packets got lost.
+    pub(super) fn handle_unrivalled(&mut self, cx: &mut Context) {
+        if matches!(self.vote, Vote::Lost(_)) {
+            info!("serf: The winner of the name conflict resolution does not answer; staying");
+            self.vote_again(cx);
+        }
     }
 
     /// Handles that the members were asked, or why they were not.
     pub(super) fn handle_asked(&mut self, cx: &mut Context, asked: Result<(), ClusterError>) {
         match asked {
             Ok(()) => {
-                self.vote = Some((0, 0));
+                self.vote = Vote::Open(Tally::default());
                 self.votes += 1;
             }
             Err(error) => {
@@ -200,9 +239,11 @@ impl NameConflict {
     pub(super) fn handle_vote(&mut self, cx: &Context, payload: &[u8]) {
         match ConflictResponse::decode(payload) {
             Ok(response) => {
-                if let Some((answers, ours)) = &mut self.vote {
-                    *answers += 1;
-                    *ours += u32::from(response.addr == Some(cx.gossip.advertise()));
+                if let Vote::Open(tally) = &mut self.vote {
+                    let is_ours = response.addr == Some(cx.gossip.advertise());
+                    tally.answers += 1;
+                    tally.ours += u32::from(is_ours);
+                    self.rival = response.addr.filter(|_| !is_ours).or(self.rival);
                 }
             }
             Err(error) => error!("serf: Failed to decode conflict query response: {error}"),
@@ -211,27 +252,38 @@ impl NameConflict {
 
     /// Handles the end of the vote on this node's name.
     pub(super) fn handle_end(&mut self, cx: &mut Context, members: &MemberList) {
-        let (answers, ours) = self.vote.take().unwrap_or_default();
+        let Vote::Open(tally) = self.vote else {
+            return;
+        };
         let voters = members.iter().filter(|member| {
             // Failed ones count as well, because a forged message may have declared them dead.
             member.status != MemberStatus::Left
                 && *member.name != *cx.config.name
                 && cx.gossip.has_answered(&member.name)
+                && cx.gossip.hears(member.socket_addr()) != Some(false)
         });
         let voters = voters.count() as u32;
-        if is_outvoted((answers, ours), voters) {
-            warn!("serf: minority in name conflict resolution, quiting [{ours} / {answers}]");
-            let name = &cx.config.name;
-            let reason = format!(
-                "another node has the name '{name}' ({ours} of {answers} nodes know this one by it)"
-            );
-            return cx.outputs.push(Output::Evicted { reason });
+        if let Some(rival) = self.rival.filter(|_| tally.is_lost(voters)) {
+            self.vote = Vote::Lost(tally);
+            return cx.gossip.challenge(cx.now, rival);
         }
+        let Tally { answers, ours } = tally;
         info!(
             "serf: {ours} of {answers} votes are for this node in name conflict resolution, and {voters} nodes may vote; staying"
         );
-        // A new node does not know all voters yet.
-        if ours <= answers / 2 && self.votes < VOTES_MAX {
+        if tally.is_won() {
+            self.vote = Vote::None;
+            self.end_search(cx);
+        } else {
+            // A new node does not know all voters yet.
+            self.vote_again(cx);
+        }
+    }
+
+    /// Follows a vote that has decided nothing with another one, a few times.
+    fn vote_again(&mut self, cx: &mut Context) {
+        self.vote = Vote::None;
+        if self.votes < VOTES_MAX {
             have_them_vote(cx);
         } else {
             self.end_search(cx);
@@ -301,9 +353,10 @@ mod tests {
 
     #[test]
     fn more_than_half_of_all_voters_have_a_node_go() {
-        assert!(is_outvoted((4, 1), 5));
+        let tally = |answers, ours| Tally { answers, ours };
+        assert!(tally(4, 1).is_lost(5));
         // A few of many voters are for the other node.
-        assert!(!is_outvoted((4, 1), 6));
-        assert!(!is_outvoted((4, 3), 4));
+        assert!(!tally(4, 1).is_lost(6));
+        assert!(!tally(4, 3).is_lost(4));
     }
 }

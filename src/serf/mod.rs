@@ -331,6 +331,7 @@ impl Serf {
                 self.conflict.cast_votes(cx, &members.list, &name);
             }
             GossipEvent::Outranked(rival) => self.conflict.handle_outranked(cx, members, rival),
+            GossipEvent::Unrivalled => self.conflict.handle_unrivalled(cx),
             GossipEvent::Updated(node) => members.list.handle_update(alive(node)),
             GossipEvent::Gone { name, left, from } => {
                 members.list.handle_gone(cx.now, &name, left, from);

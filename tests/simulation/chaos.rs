@@ -56,9 +56,8 @@ pub(crate) struct Summary {
     /// Number of replaced keys, and of nodes whose keyring had to be repaired.
     pub(crate) rotations: u64,
     pub(crate) repairs: u64,
-    /// Number of nodes that returned at another address, and of those that lost a name conflict there.
+    /// Number of nodes that returned at another address.
     pub(crate) moves: u64,
-    pub(crate) evictions: u64,
     /// Number of addresses that another cluster's nodes got.
     pub(crate) reused: u64,
     /// Number of members that a second machine was a clone of, until it ended.
@@ -96,8 +95,6 @@ enum Later {
     Stop(ProcessId),
     /// A new node leaves for good.
     Retire(ProcessId),
-    /// An evicted node starts again, even during the final check.
-    Return(usize),
     Join(ProcessId),
     /// The operator checks whether a started node has found the others by itself.
     Look(ProcessId),
@@ -303,7 +300,6 @@ impl Chaos {
                 let after = self.seconds(5, 120);
                 self.after(after, Later::Start(id.0));
             }
-            Later::Return(node) => self.start(node),
             Later::Look(id) if self.runs(id) => self.look_for(id),
             Later::Retire(id) if self.runs(id) => self.retire(id.0),
             Later::Join(id) if self.runs(id) => self.operator_joins(id),

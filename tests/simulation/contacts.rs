@@ -3,14 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use serfling::cluster::{Cluster, Output};
+use serfling::cluster::Cluster;
 use serfling::model::{MemberStatus, Operation, Tags};
-use serfling::node::NodeEvent;
 use serfling::rpc;
 use serfling::serf::SerfConfig;
 
-use super::SECOND;
 use super::world::{Owner, World};
+use super::{SECOND, is_evicted};
 
 /// How soon all must be one cluster.
 const SOON: Duration = Duration::from_secs(15);
@@ -301,8 +300,7 @@ fn run_and_end(world: &mut World, time: Duration) -> Vec<usize> {
     while world.now < end {
         world.run(SECOND / 10);
         for node in world.running().collect::<Vec<_>>() {
-            let ends = |told: &NodeEvent| matches!(told, NodeEvent::Output(Output::Evicted { .. }));
-            if world.node(node).told.iter().any(ends) {
+            if is_evicted(world, node) {
                 world.kill(node);
             }
         }

@@ -18,12 +18,13 @@ mod network;
 mod outsiders;
 mod reach;
 mod returns;
+mod star;
 mod why;
 mod world;
 
 use std::time::Duration;
 
-use serfling::cluster::Cluster;
+use serfling::cluster::{Cluster, Output};
 use serfling::model::{Event, MemberEventKind, MemberStatus, Operation};
 use serfling::node::NodeEvent;
 
@@ -76,6 +77,19 @@ fn heard(world: &mut World, name: &str) -> Vec<usize> {
         .into_iter()
         .map(|node| world.node(node).told.iter().filter(is_it).count())
         .collect()
+}
+
+/// How often a node has reported that a member failed.
+fn failures(world: &mut World, node: usize, of: usize) -> usize {
+    let name = format!("n{of}");
+    let is_it = |told: &&NodeEvent| matches!(told, NodeEvent::Event(Event::Member(event)) if event.kind == MemberEventKind::Failed && event.members.iter().any(|member| *member.name == *name));
+    world.node(node).told.iter().filter(is_it).count()
+}
+
+/// Whether a node was told to go, as another one has its name.
+fn is_evicted(world: &World, node: usize) -> bool {
+    let mut told = world.get(node).unwrap().told.iter();
+    told.any(|told| matches!(told, NodeEvent::Output(Output::Evicted { .. })))
 }
 
 /// Whether a node has reported any failure since its first `after` reports.

@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use serfling::cluster::{Cluster, Output};
+use serfling::cluster::Cluster;
 use serfling::gossip::internals::Message;
 use serfling::model::{MemberStatus, Operation, QueryRequest, StatValue};
-use serfling::node::NodeEvent;
 use serfling::serf::internals::{QueryMessage, UserEventMessage};
 
 use super::world::World;
-use super::{SECOND, heard};
+use super::{SECOND, heard, is_evicted};
 
 const COUNT: usize = 12;
 
@@ -122,8 +121,27 @@ fn a_node_that_moves_is_believed_within_five_seconds() {
         let took = world.run_until(5 * SECOND, World::converged);
         println!("all knew {took:?} after its start where it is");
         world.run(30 * SECOND);
-        let evicted = |told: &NodeEvent| matches!(told, NodeEvent::Output(Output::Evicted { .. }));
-        assert!(!world.node(4).told.iter().any(evicted));
+        assert!(!is_evicted(&world, 4));
+    }
+}
+
+/// The other one still knows it by its old address, and is the majority.
+#[test]
+fn one_of_two_that_restarts_at_another_address_keeps_its_name() {
+    for (seed, with_snapshot) in [(8, true), (9, false)] {
+        let mut world = World::new(seed);
+        world.start_from_disks(2);
+        world.kill(1);
+        world.readdress(1);
+        if with_snapshot {
+            world.spawn_from_disk(1);
+        } else {
+            world.spawn(1);
+            world.join(1, 0);
+        }
+        world.run(30 * SECOND);
+        assert!(!is_evicted(&world, 1));
+        assert!(world.converged(), "{:?}", world.disagreement());
     }
 }
 

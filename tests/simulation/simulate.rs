@@ -29,7 +29,7 @@ const HELP: &str = "\
 cargo test --profile simulation --test simulate -- [options]
   --seed N          only this seed
   --seeds A..B      these seeds (default 0..4)
-  --nodes N         nodes of the cluster (default 8)
+  --nodes N         nodes of the cluster, at least 4 (default 8)
   --minutes N       simulated minutes before everything heals (default 1)
   --siege           attackers of four kinds, one after the other, instead of weather, and five nodes
   --churn           hours of nodes that come, go, fail, return and change, instead of weather; the minutes are all
@@ -167,7 +167,7 @@ fn run(arguments: &Arguments) -> bool {
     println!(
         "{count} seeds of {nodes} nodes and {minutes} min{churn} in {:.0} s, {failed} failed: {} packets, {} MiB, {} \
          requests, {} records, {} faults, {} events delivered where they were due ({} not due), {} keys replaced ({} nodes \
-         given them), {} moves ({} evictions, {} addresses reused by strangers), {} clones, {} returns by snapshot alone, {} queries answered by handlers, at most {} s until all was well",
+         given them), {} moves ({} addresses reused by strangers), {} clones, {} returns by snapshot alone, {} queries answered by handlers, at most {} s until all was well",
         begin.elapsed().as_secs_f64(),
         total.packets,
         total.bytes >> 20,
@@ -179,7 +179,6 @@ fn run(arguments: &Arguments) -> bool {
         total.rotations,
         total.repairs,
         total.moves,
-        total.evictions,
         total.reused,
         total.clones,
         total.returns,
@@ -200,7 +199,6 @@ fn add(total: &mut Summary, run: Summary) {
     total.rotations += run.rotations;
     total.repairs += run.repairs;
     total.moves += run.moves;
-    total.evictions += run.evictions;
     total.reused += run.reused;
     total.clones += run.clones;
     total.returns += run.returns;

@@ -251,11 +251,6 @@ impl World {
         self.moves.insert(node, (moves, self.run_of(node)));
     }
 
-    /// Whether a node has moved from its first address.
-    pub(crate) fn moved(&self, node: usize) -> bool {
-        self.moves(node) > 0
-    }
-
     /// Whether a node runs at an address.
     pub(crate) fn runs_at(&self, addr: SocketAddr) -> bool {
         self.node_at(addr)

@@ -114,17 +114,17 @@ fn an_answer_or_a_silence_has_one_meaning() {
     };
     let cases: [Case; 12] = [
         (is_alive, &[2], &["n2 is verified"]),
-        (is_alive, &[], &["n2 is suspected"]),
+        (is_alive, &[], &["others ping n2", "n2 is suspected"]),
         (has_returned, &[9], &["n9 lives", "n9 is verified"]),
         (has_returned, &[], &["others ping n9"]),
-        (has_moved, &[9], &["n2 lives"]),
+        (has_moved, &[9], &["others ping n2", "n2 lives"]),
         (has_moved, &[2], &[]),
         (has_moved, &[2, 9], &[]),
-        (has_moved, &[], &[]),
+        (has_moved, &[], &["others ping n2", "others ping n2"]),
         (knows_more, &[2], &["push/pull with n2 at 10.0.0.2:7946"]),
         (knows_more, &[], &[]),
         (is_rival, &[9], &["Outranked(10.0.0.9:7946)"]),
-        (is_rival, &[], &[]),
+        (is_rival, &[], &["others ping me", "Unrivalled"]),
     ];
     for (at, (ask, answering, expected)) in cases.into_iter().enumerate() {
         let mut scene = Scene::new();
@@ -253,7 +253,7 @@ fn the_newest_claim_counts_whenever_it_comes() {
     }
     scene.pass(5 * SECOND, &[addr(9)]);
     let believed = scene.cx.actions();
-    let [Action::Believe(claim)] = &believed[..] else {
+    let [.., Action::Believe(claim)] = &believed[..] else {
         panic!("{believed:?}");
     };
     match Message::decode(claim) {

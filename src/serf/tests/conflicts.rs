@@ -19,10 +19,24 @@ fn vote(last: u8) -> Vec<u8> {
     payload
 }
 
-fn evicted(scene: &mut Scene) -> bool {
-    scene.wait(Duration::from_secs(10));
+/// Lets ten seconds pass, in which the other node with this node's name answers its pings.
+fn answer_as_rival(scene: &mut Scene) {
+    for _ in 0..100 {
+        scene.wait(Duration::from_millis(100));
+        for seq in pings(scene, addr(66)) {
+            scene.handle_gossip(&Message::Ack(Ack { seq, payload: &[] }));
+        }
+    }
+}
+
+fn is_told_to_go(scene: &mut Scene) -> bool {
     let gone = |output: &Output| matches!(output, Output::Evicted { .. });
     scene.outputs().iter().any(gone)
+}
+
+fn evicted(scene: &mut Scene) -> bool {
+    answer_as_rival(scene);
+    is_told_to_go(scene)
 }
 
 #[test]
@@ -44,6 +58,24 @@ fn the_minority_in_a_name_conflict_is_told_to_go() {
         assert!(asked(&mut scene).iter().all(|other| *other == query));
         assert_eq!(evicted(&mut scene), goes);
     }
+}
+
+#[test]
+fn nobody_goes_for_a_winner_that_does_not_answer() {
+    let mut scene = Scene::new();
+    scene.meet("n2", 2);
+    scene.verify("n2");
+    let first = contested(&mut scene).expect("the cluster is asked");
+    scene.handle_from(addr(2), answer("n2", first, &vote(66), 0));
+    // The winner's answers may have been lost, so another vote follows.
+    let second = (0..100).find_map(|_| {
+        scene.wait(Duration::from_millis(100));
+        asked(&mut scene).into_iter().find(|query| *query != first)
+    });
+    let second = second.expect("another vote");
+    assert!(!is_told_to_go(&mut scene));
+    scene.handle_from(addr(2), answer("n2", second, &vote(66), 0));
+    assert!(evicted(&mut scene));
 }
 
 /// The seeds that have answered since the last call.
@@ -78,7 +110,7 @@ fn a_node_has_found_its_cluster_once_its_name_is_undisputed() {
             let name = format!("n{last}");
             scene.handle_from(addr(last), answer(&name, query, &vote(known_as), 0));
         }
-        scene.wait(Duration::from_secs(10));
+        answer_as_rival(&mut scene);
         assert_eq!(scene.serf.has_found_cluster(), owns_name);
         assert_eq!(found(&mut scene).len(), usize::from(owns_name));
     }
@@ -149,7 +181,8 @@ fn of_two_alone_who_finds_the_other_has_to_go() {
             let (seq, payload) = (asked[0], &[][..]);
             scene.handle_gossip(&Message::Ack(Ack { seq, payload }));
         }
-        assert_eq!(evicted(&mut scene), answers);
+        scene.wait(Duration::from_secs(10));
+        assert_eq!(is_told_to_go(&mut scene), answers);
     }
 }
 

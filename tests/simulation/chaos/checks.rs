@@ -104,7 +104,9 @@ impl Chaos {
                 self.trace(format_args!("n{} has left", id.0));
                 self.after(SECOND, Later::Stop(id));
             }
-            NodeEvent::Output(Output::Evicted { reason }) => self.evicted(id, &reason),
+            NodeEvent::Output(Output::Evicted { reason }) => {
+                panic!("n{} is evicted: {reason}", id.0)
+            }
             NodeEvent::Output(Output::Completed {
                 operation_id,
                 outcome,
@@ -144,11 +146,7 @@ impl Chaos {
         self.later.retain(|(_, later)| {
             matches!(
                 later,
-                Later::Join(_)
-                    | Later::JoinOver(_)
-                    | Later::Look(_)
-                    | Later::Return(_)
-                    | Later::Stop(_)
+                Later::Join(_) | Later::JoinOver(_) | Later::Look(_) | Later::Stop(_)
             )
         });
         let nodes: Vec<_> = self.world.running().collect();
@@ -191,10 +189,6 @@ impl Chaos {
         let stopping = |(_, later): &(_, Later)| matches!(later, Later::Stop(_));
         if self.later.iter().any(stopping) {
             return Some("a node has left and still runs".to_owned());
-        }
-        let returning = |(_, later): &(_, Later)| matches!(later, Later::Return(_));
-        if self.later.iter().any(returning) {
-            return Some("a node is evicted and not back".to_owned());
         }
         let late = |client: &Client| {
             let process = self.world.get(client.node);

@@ -192,15 +192,4 @@ impl Chaos {
         let addr = self.world.address(node);
         self.trace(format_args!("n{node} moves to {addr}"));
     }
-
-    /// A majority saw the node as a second one with the same name. It starts again after they have noticed that the old
-    /// address is dead.
-    pub(super) fn evicted(&mut self, id: ProcessId, reason: &str) {
-        assert!(self.world.moved(id.0), "n{} is evicted: {reason}", id.0);
-        self.trace(format_args!("n{} is evicted", id.0));
-        self.summary.evictions += 1;
-        self.kill(id.0);
-        let time = self.seconds(60, 120);
-        self.after(time, Later::Return(id.0));
-    }
 }
