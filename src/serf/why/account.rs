@@ -14,7 +14,7 @@ use crate::util::msgpack;
 
 /// Room for the head of the list of remarks, in bytes.
 const LIST_BYTES: usize = 4;
-/// Most remarks about each of several members.
+/// So many remarks about each of several members are told, even if there is no room for others then.
 const BRIEF_REMARKS: usize = 4;
 /// Most names in one remark.
 const RELAYS_MAX: usize = 4;
@@ -123,48 +123,51 @@ impl Account {
         self
     }
 
-    /// The payload, of at most `room` bytes. Remarks that do not fit are left out.
-    pub(super) fn encode(mut self, room: usize) -> Vec<u8> {
-        let remarks = std::mem::take(&mut self.remarks);
-        let taken = encoded(&self).len() + LIST_BYTES;
-        let mut left = room.saturating_sub(taken);
-        self.remarks = remarks;
-        self.remarks.retain(|remark| {
-            let size = encoded(remark).len();
-            let fits = size <= left;
-            left -= if fits { size } else { 0 };
-            fits
-        });
-        encoded(&self)
+    /// The payload, of at most `room` bytes.
+    pub(super) fn encode(self, room: usize) -> Vec<u8> {
+        encoded(&self.cut(room, 0))
     }
 
-    /// The same in few bytes: without the names of others and without what is no reason for a failure.
-    fn brief(mut self) -> Self {
-        self.remarks.retain_mut(|remark| match &mut remark.note {
-            Note::Probed(probe) => {
-                probe.relays.clear();
-                true
+    /// The same without the remarks that do not fit into `room` bytes, but with the first `least` ones.
+    fn cut(mut self, room: usize, least: usize) -> Self {
+        let more = self.remarks.split_off(least.min(self.remarks.len()));
+        let mut left = room.saturating_sub(encoded(&self).len() + LIST_BYTES);
+        for remark in more {
+            if let Some(rest) = left.checked_sub(encoded(&remark).len()) {
+                left = rest;
+                self.remarks.push(remark);
             }
-            Note::Suspected(by, _) => {
-                *by = "".into();
-                true
-            }
-            Note::Failed(by) => {
-                *by = None;
-                true
-            }
-            Note::Stream(_) | Note::Heard(_) | Note::Mistaken => true,
-            _ => false,
-        });
-        self.remarks.truncate(BRIEF_REMARKS);
+        }
         self
     }
 
-    /// The payload for accounts of several members, of at most `room` bytes. The last ones are left out.
-    pub(super) fn encode_all(all: impl Iterator<Item = (String, Self)>, room: usize) -> Vec<u8> {
+    /// The same in about `room` bytes. The names of helpers and accusers go first, then the oldest remarks. No kind is left out as such: a later sign
+    /// of life, for example, tells that the remarks before it are over.
+    fn brief(mut self, room: usize) -> Self {
+        if encoded(&self).len() <= room {
+            return self;
+        }
+        for remark in &mut self.remarks {
+            match &mut remark.note {
+                Note::Probed(probe) => probe.relays.clear(),
+                Note::Suspected(by, _) => *by = "".into(),
+                _ => {}
+            }
+        }
+        self.cut(room, BRIEF_REMARKS)
+    }
+
+    /// The payload for accounts of `count` members, of at most `room` bytes, which they share. The last ones are left out.
+    pub(super) fn encode_all(
+        all: impl Iterator<Item = (String, Self)>,
+        count: usize,
+        room: usize,
+    ) -> Vec<u8> {
         let (mut list, mut left) = (Vec::new(), room.saturating_sub(LIST_BYTES));
+        let share = left / count.max(1);
         for (name, account) in all {
-            let item = (name, account.brief());
+            let account = account.brief(share.saturating_sub(name.len() + LIST_BYTES));
+            let item = (name, account);
             let Some(rest) = left.checked_sub(encoded(&item).len()) else {
                 break;
             };

@@ -195,7 +195,7 @@ fn accounts_of_failed(cx: &Context, members: &MemberList, room: usize) -> Vec<u8
         let account = account(cx, members, &name);
         (name, account)
     });
-    Account::encode_all(all, room)
+    Account::encode_all(all, failed.len(), room)
 }
 
 /// Room for the payload of an answer, in bytes.

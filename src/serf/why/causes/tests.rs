@@ -395,6 +395,31 @@ fn each_trouble_has_its_cause() {
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
+/// `why` without a name gets shorter accounts than `why NAME`, the shorter the more members have failed.
+#[test]
+fn a_cause_is_the_same_among_other_failures() {
+    let restarted_and_killed = "n1 failed: 9 silent refused, 12 heard 3, 11 refuted, 5 failed";
+    let cases = CASES.iter().map(|(accounts, _)| *accounts);
+    for accounts in cases.chain([restarted_and_killed]) {
+        let whole: Vec<Account> = accounts.split('/').map(account).collect();
+        if whole.iter().any(|it| it.status != MemberStatus::Failed) {
+            continue;
+        }
+        for count in [1, 100] {
+            let told = whole.iter().flat_map(|account| {
+                let mut account = account.clone();
+                account.remarks.sort_by_key(|remark| remark.last);
+                let from = account.from.clone();
+                let all = std::iter::once(("n3".to_owned(), account));
+                Account::decode_all(&from, &Account::encode_all(all, count, 950))
+            });
+            let told: Vec<Account> = told.map(|(_, account)| account).collect();
+            let (brief, whole) = (judge("n3", &told), judge("n3", &whole));
+            assert_eq!(brief.name(), whole.name(), "{accounts}, of {count}");
+        }
+    }
+}
+
 #[test]
 fn each_row_of_the_table_has_a_case() {
     let told = CASES
