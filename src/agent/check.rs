@@ -60,7 +60,11 @@ impl Report {
             let connected = Syslog::connect(facility);
             self.take(connected);
         }
-        let keyring = self.take(keys::keyring(config));
+        // A wrong key has its own error.
+        let is_wrong =
+            config.encrypt_key.is_none() && config.settings.text("encrypt_key").is_some();
+        let keyring = (!is_wrong).then(|| keys::keyring(config, &mut self.warnings));
+        let keyring = keyring.and_then(|keyring| self.take(keyring));
         let tags = self.take(serf_config::tags(config));
         self.try_files(config);
         let has_address = config.bind != AddrParts::default() && is_meant("bind");
@@ -195,7 +199,7 @@ impl Report {
             && !(has_port && has_other_name(&mut client, &config.node_name))
         {
             let excused = self.problems.extract_if(.., is_in_use).map(|error| {
-                format!("{error}; the agent at {address} probably uses it: stop that one first")
+                format!("{error}; the agent at {address} probably uses it, which is fine if you restart that one")
             });
             self.warnings.extend(excused);
         }

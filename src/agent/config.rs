@@ -11,6 +11,7 @@
 //! `docs/agent/options.html.markdown`, and the messages of a running agent.
 
 mod files;
+mod folder;
 mod owned;
 mod table;
 #[cfg(test)]

@@ -362,7 +362,10 @@ impl Daemon {
                     let hasher = self.hasher.clone();
                     self.loader.start(move |thread| {
                         thread?;
-                        let (mut config, _) = Config::load(flags, &files, Pipes::Refuse)?;
+                        let (mut config, warnings) = Config::load(flags, &files, Pipes::Refuse)?;
+                        for warning in warnings {
+                            warn!("agent: {warning}");
+                        }
                         config.forget_key(&hasher);
                         Ok(config)
                     });

@@ -2,11 +2,12 @@
 //!
 //! A cluster changes its keys while it runs (`keys -rotate`), and the configuration stays as it was. So `encrypt_key` only begins
 //! the keyring: what became of it is in a file, `keyring_file` or else one beside the snapshot. If the user changes `encrypt_key`
-//! afterwards, the new value counts again, as the file has the fingerprint of the one with which it began.
+//! afterwards, the new value counts again, unless the cluster has had and removed it: the file has the fingerprints of such keys.
 //!
 //! Without `encrypt_key`, a `keyring_file` must exist, as with Serf: a lost file must not end encryption.
 
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use log::{info, warn};
@@ -14,26 +15,29 @@ use zeroize::Zeroizing;
 
 use super::StartError;
 use super::config::Config;
-use crate::gossip::codec::encryption::fingerprint;
 use crate::gossip::codec::keyring::{Key, Keyring, KeyringError};
 use crate::node::files::{Access, regular_file, replace};
 use crate::reactor::bind;
 
-/// The keys with which the agent starts; `None` without encryption.
-pub(super) fn keyring(config: &Config) -> Result<Option<Keyring>, StartError> {
+/// The keys with which the agent starts; `None` without encryption. Adds to `warnings` what the user may not expect.
+pub(super) fn keyring(
+    config: &Config,
+    warnings: &mut Vec<String>,
+) -> Result<Option<Keyring>, StartError> {
     let configured = config.encrypt_key.clone();
     let Some(path) = config.settings.keyring_path() else {
+        warnings.extend(warning_if_unused(config));
         return Ok(configured.map(Keyring::new));
     };
     let ring = match (read(&path), configured) {
         (Ok(ring), None) => ring,
-        (Ok(ring), Some(key)) => resume(ring, key, &path)?,
+        (Ok(ring), Some(key)) => resume(ring, key, &path, warnings)?,
         (Err(error), Some(key)) if error.cause == Some(io::ErrorKind::NotFound) => {
-            let fingerprint = fingerprint(&key).unwrap_or_default();
-            return Ok(Some(Keyring::seeded(key, fingerprint)));
+            return Ok(Some(Keyring::seeded(key)));
         }
         (Err(error), _) => return Err(error),
     };
+    warnings.extend(regular_file::warning_if_public(&path));
     info!(
         "agent: Restored keyring with {} keys from {}",
         ring.keys().len(),
@@ -42,16 +46,36 @@ pub(super) fn keyring(config: &Config) -> Result<Option<Keyring>, StartError> {
     Ok(Some(ring))
 }
 
-fn resume(ring: Keyring, key: Key, path: &Path) -> Result<Keyring, StartError> {
-    let fingerprint = fingerprint(&key).unwrap_or_default();
-    ring.resume(key, fingerprint)
-        .map_err(|error: KeyringError| {
-            let path = path.display();
-            let text = format!(
-                "encrypt_key is none of the keys in keyring_file {path}: remove one of the two"
-            );
-            StartError::new(text, &error)
-        })
+/// A warning for an agent without `encrypt_key` that has had a keyring beside its snapshot.
+fn warning_if_unused(config: &Config) -> Option<String> {
+    let path = config.settings.keyring_of_snapshot()?;
+    path.exists().then(|| {
+        format!(
+            "gossip is not encrypted, as the keys in {} count only with encrypt_key; set it again, or remove that file",
+            path.display()
+        )
+    })
+}
+
+fn resume(
+    ring: Keyring,
+    key: Key,
+    path: &Path,
+    warnings: &mut Vec<String>,
+) -> Result<Keyring, StartError> {
+    let (path, before) = (path.display(), ring.keys().to_vec());
+    let ring = ring.resume(key).map_err(|error: KeyringError| {
+        let text = format!(
+            "encrypt_key is none of the keys in keyring_file {path}: remove one of the two"
+        );
+        StartError::new(text, &error)
+    })?;
+    if !before.iter().all(|key| ring.keys().contains(key)) {
+        warnings.push(format!(
+            "encrypt_key is new, and replaces the keys in {path}; to stay with members that keep theirs, set the one that `serfling keys -list` shows there"
+        ));
+    }
+    Ok(ring)
 }
 
 /// Has the file know the configured key, if it began with another one. Otherwise a return to that one would bring its old keys back.
@@ -82,10 +106,13 @@ fn read(path: &Path) -> Result<Keyring, StartError> {
     let text = regular_file::read_to_string(path).map_err(|error| {
         let advice = match error.kind() {
             io::ErrorKind::NotFound => {
-                "; write a JSON list of keys, [\"KEY\"]; `serfling keygen` prints a key"
+                "; write a JSON list of keys, [\"KEY\"]; `serfling keygen` prints a key".to_owned()
             }
-            io::ErrorKind::PermissionDenied => "; let the agent's user read and write it",
-            _ => "",
+            io::ErrorKind::PermissionDenied => {
+                let command = command_to_own(path).unwrap_or_default();
+                format!("; let the agent's user read and write it{command}")
+            }
+            _ => String::new(),
         };
         StartError::new(
             format!("can't read keyring_file {shown}: {error}{advice}"),
@@ -93,9 +120,17 @@ fn read(path: &Path) -> Result<Keyring, StartError> {
         )
     })?;
     let text = Zeroizing::new(text);
-    if let Some(warning) = regular_file::warning_if_public(path) {
-        warn!("agent: {warning}");
-    }
     Keyring::from_json(&text)
         .map_err(|error| StartError::new(format!("keyring_file {shown}: {error}"), &error))
+}
+
+/// How root gives a file to this user, if it lies in the user's folder and is another's, as after a start by hand.
+fn command_to_own(path: &Path) -> Option<String> {
+    let folder = path.parent()?;
+    let is_ours =
+        |path: &Path| Some(path.metadata().ok()?.uid() == rustix::process::geteuid().as_raw());
+    (is_ours(folder)? && !is_ours(path)?).then(|| {
+        let [folder, path] = [folder, path].map(regular_file::shell_word);
+        format!(": sudo chown --reference={folder} {path}")
+    })
 }

@@ -5,7 +5,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
-use log::info;
+use log::{info, warn};
 
 use super::StartError;
 use super::addresses::{addresses_of, choose, interface_address};
@@ -27,7 +27,11 @@ use crate::util::address::AddrParts;
 /// On Debian, `/etc/hosts` gives the machine's own name a loopback address, at which every other node would contact itself.
 /// Such a name in `advertise` is replaced by a wildcard, as it means this machine.
 pub(super) fn open(config: &mut Config) -> Result<(GossipPort, SerfConfig, bool), StartError> {
-    let keyring = keys::keyring(config)?;
+    let mut warnings = Vec::new();
+    let keyring = keys::keyring(config, &mut warnings)?;
+    for warning in warnings {
+        warn!("agent: {warning}");
+    }
     let tags = tags(config)?;
     let port = bind(bind_address(config)?)?;
     let keyring_file = keyring.as_ref().and_then(|ring| keys::keep(config, ring));

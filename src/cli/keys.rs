@@ -53,11 +53,12 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     };
     let mut client = connect(arguments)?;
     let members = client.members()?;
-    let failed = members
-        .iter()
-        .filter(|member| member.status == MemberStatus::Failed);
-    let failed: Vec<&str> = failed.map(|member| &*member.name).collect();
-    let (count, names) = (failed.len(), some_names(failed.into_iter()));
+    let with = |statuses: &[MemberStatus]| {
+        let members = members.iter().filter(|it| statuses.contains(&it.status));
+        let names: Vec<&str> = members.map(|member| &*member.name).collect();
+        (names.len(), some_names(names.into_iter()))
+    };
+    let (count, names) = with(&[MemberStatus::Failed]);
     let Some(operation) = operation else {
         if count > 0 {
             return fail(fill(&format!(
@@ -65,7 +66,15 @@ pub(super) fn run(arguments: &Arguments) -> Result {
                  them, or remove them with `{{program}} force-leave NODE`."
             )));
         }
-        return rotate_keys(&mut client);
+        rotate_keys(&mut client)?;
+        // A service that is stopped leaves, also for a reboot.
+        let (count, away) = with(&[MemberStatus::Leaving, MemberStatus::Left]);
+        if count > 0 {
+            print_error(&format!(
+                "Warning: these members have left, and need the new key as encrypt_key to come back: {away}"
+            ));
+        }
+        return Ok(());
     };
     if count > 0 && *operation != KeyOperation::List {
         print_error(&format!(

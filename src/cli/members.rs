@@ -208,7 +208,7 @@ fn wait(arguments: &Arguments, listing: &Listing<'_>, count: usize) -> Result<Ve
         }
         if is_over {
             let after = format_duration(timeout);
-            let advice = connected.as_mut().map(advice_for_missing);
+            let advice = connected.as_mut().map(|it| advice_for_missing(it, count));
             return fail(fill(&format!(
                 "Only {found} of {count} members after {after}{}",
                 advice.unwrap_or_default()
@@ -219,13 +219,16 @@ fn wait(arguments: &Arguments, listing: &Listing<'_>, count: usize) -> Result<Ve
     }
 }
 
-/// What to do if members are missing: the command that says why.
-fn advice_for_missing(client: &mut Client) -> String {
+/// What to do if members are missing: the command that says why. `count` is the number that is wanted.
+fn advice_for_missing(client: &mut Client, count: usize) -> String {
     let members = client.members().unwrap_or_default();
     let (alive, others): (Vec<_>, Vec<_>) = members
         .iter()
         .partition(|member| member.status == MemberStatus::Alive);
     match (&alive[..], &others[..]) {
+        _ if alive.len() >= count => {
+            ". The others don't match the filters: see `{program} members`".to_owned()
+        }
         ([own], []) => format!(
             ". `{{program}} why {}` says why this node is alone",
             own.name

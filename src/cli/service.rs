@@ -30,7 +30,7 @@ TimeoutStartSec=60s
 ";
 
 /// Runs the check as the service would run the agent. `sources` says which configuration some arguments mean. `None` if there is no
-/// service with this one, or this is it.
+/// service with this one, or this is it. If the service has other arguments, a line says so.
 pub(super) fn check<S: PartialEq>(
     arguments: &Arguments,
     sources: impl Fn(&Arguments) -> S,
@@ -54,6 +54,9 @@ pub(super) fn check<S: PartialEq>(
         return None;
     };
     if sources(&theirs) != sources(arguments) {
+        print(&format!(
+            "Checked as root. For the user and the rights of the service serfling, check with its flags:{given}"
+        ));
         return None;
     }
     let copy = Copy::new();

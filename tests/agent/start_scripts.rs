@@ -199,6 +199,14 @@ export CREDENTIALS_DIRECTORY=$PWD/copies
 {start} -bind=127.0.0.1:$GOSSIP -rpc-addr=127.0.0.1:$RPC -snapshot=snapshot > log &
 patiently $CLI info -rpc-auth=opensesame
 $CLI info 2>&1 | grep -o 'Authentication required'
+# A reload can't get a new copy, and names keys that others can read.
+touch -d 2000-01-01 copies/secrets.json
+chmod 755 .
+echo '{{"rpc_auth": "opensesame"}}' > keys.json
+chmod 644 keys.json
+kill -HUP $!
+patiently grep 'secrets.json has changed, but the service gets it only when it restarts' log
+patiently grep 'keys.json; move them to secrets.json' log
 kill $!
 # A file that somebody with a strict umask has written.
 echo '{{}}' > cluster.json

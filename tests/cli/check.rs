@@ -499,6 +499,83 @@ fn a_file_in_the_folder_that_is_not_read_is_named() {
     assert!(agent.log().contains("Encrypted: true"));
 }
 
+/// A script that makes files in a folder, and a part of the only warning of a check; empty if there is none. `key FILE` writes a key.
+const FOLDERS: &[(&str, &str)] = &[
+    ("key .secrets", "/.secrets is not read"),
+    (
+        "mkdir conf.d; key conf.d/k.json",
+        "/conf.d/k.json is not read, as it is in a subfolder",
+    ),
+    ("mkdir private; key private/k", "/private/k is not read"),
+    (
+        "key keys.conf; handler keys-changed.sh",
+        "/keys.conf is not read",
+    ),
+    ("key keys; handler keys.sh", "/keys is not read"),
+    ("mkdir bin; handler bin/a; touch bin/b", ""),
+    (
+        "mkdir bin; handler bin/a; key bin/k.json",
+        "/bin/k.json is not read",
+    ),
+    (
+        "mkdir empty .git; touch .keep .git/config; key .a.json.swp",
+        "",
+    ),
+    // As Kubernetes mounts a secret.
+    (
+        "mkdir ..1; key ..1/k.json; ln -s ..1 ..data; ln -s ..data/k.json .",
+        "",
+    ),
+    ("mkdir real; key real/k.json; ln -s real/k.json .", ""),
+    (
+        r#"key k.json; sed -i 's/}/, "encrypt_key": ""}/' k.json"#,
+        r#"only the last "encrypt_key" counts"#,
+    ),
+    ("key k.json; key k.old.json", ""),
+    (
+        "key k.json; sed s/AAEC/BBBB/ k.json >k.old.json",
+        "k.old.json: its encrypt_key replaces another one",
+    ),
+    // The keyring that an earlier start has left.
+    (
+        "snapshot; ring AAAA",
+        "gossip is not encrypted, as the keys in",
+    ),
+    ("snapshot; ring AAEC; key k.json", ""),
+    (
+        "snapshot; ring AAAA; key k.json",
+        "encrypt_key is new, and replaces the keys in",
+    ),
+];
+
+/// The functions for these scripts.
+const WRITERS: &str = r#"
+umask 077
+key() { echo '{"encrypt_key": "AAECAwQFBgcICQoLDA0ODw=="}' >$1; }
+handler() { touch $1; echo "{\"event_handlers\": [\"user:x=$PWD/$1 now\"]}" >handler.json; }
+snapshot() { echo "{\"snapshot_path\": \"$PWD/snapshot\"}" >agent.json; }
+ring() { echo "{\"begun_with\": \"\", \"keys\": [\"$1AwQFBgcICQoLDA0ODw==\"]}" >snapshot.keyring; }
+"#;
+
+#[test]
+fn no_key_is_left_out_without_a_word() {
+    let namespace = Namespace::new();
+    for (script, expected) in FOLDERS {
+        let folder = tempfile::tempdir().unwrap();
+        let mut shell = namespace.command(&["sh", "-ec", &format!("{WRITERS}{script}")]);
+        assert!(shell.current_dir(&folder).status().unwrap().success());
+        let flag = format!("-config-dir={}", folder.path().display());
+        let (valid, said) = check(&namespace, &[], &["-bind=127.0.0.1", &flag]);
+        let warnings = usize::from(!expected.is_empty());
+        assert!(valid && said.contains(expected), "{script}: {said}");
+        assert_eq!(
+            said.matches("warning: ").count(),
+            warnings,
+            "{script}: {said}"
+        );
+    }
+}
+
 #[test]
 fn a_machine_without_a_private_address_is_told_what_to_set() {
     let namespace = Namespace::new();
@@ -591,10 +668,13 @@ fn a_check_gives_the_warnings_of_a_start() {
 }
 
 #[test]
-fn a_wrong_number_is_one_mistake() {
-    let flags = ["-bind=127.0.0.1", "-protocol=9"];
-    let (valid, said) = check(&Namespace::new(), &[], &flags);
-    assert!(!valid && said.matches("==>").count() == 1, "{said}");
+fn a_wrong_value_is_one_mistake() {
+    let (namespace, folder) = (Namespace::new(), tempfile::tempdir().unwrap());
+    let snapshot = format!("-snapshot={}/snapshot", folder.path().display());
+    for wrong in ["-protocol=9", "-encrypt=KEY"] {
+        let (valid, said) = check(&namespace, &[], &["-bind=127.0.0.1", &snapshot, wrong]);
+        assert!(!valid && said.matches("==>").count() == 1, "{said}");
+    }
 }
 
 #[test]

@@ -448,12 +448,53 @@ fn a_node_that_restarts_after_a_rotation_is_in_its_cluster() {
         "{rotated:?}"
     );
     drop(second);
-    wait_for("the failure", || {
-        let line = ["members", "-status=failed"];
-        !run(Kind::Serfling, first.rpc_port, &line).stdout.is_empty()
-    });
+    wait_for_status(&first, "-status=failed");
     let again = Agent::join_with(Kind::Serfling, &first, "n2", &flags);
     assert!(alive("2"), "{}", again.log());
+
+    // Its configuration gets the new key, which is an old one by the next start.
+    let new = said
+        .lines()
+        .find_map(|line| line.strip_prefix("==> The new key is "));
+    let updated = format!("-encrypt={}", new.unwrap());
+    let rotate = || run(Kind::Serfling, first.rpc_port, &["keys", "-rotate"]);
+    let rotated = rotate();
+    assert!(rotated.status.success(), "{rotated:?}");
+    stop(again, &first);
+    let last = Agent::join_with(Kind::Serfling, &first, "n2", &[&updated, flags[1]]);
+    assert!(alive("2"), "{}", last.log());
+
+    stop(last, &first);
+    let rotated = rotate();
+    let said = String::from_utf8_lossy(&rotated.stderr);
+    assert!(said.contains("as encrypt_key to come back: n2\n"), "{said}");
+}
+
+/// Has an agent leave and end, and waits until another one has noticed.
+fn stop(mut agent: Agent, other: &Agent) {
+    agent.signal(rustix::process::Signal::INT);
+    agent.child.wait().unwrap();
+    wait_for_status(other, "-status=left");
+}
+
+/// Waits until an agent has a member that matches this flag.
+fn wait_for_status(agent: &Agent, status: &str) {
+    let line = ["members", status, "-wait=1", "-timeout=60s"];
+    assert!(run(Kind::Serfling, agent.rpc_port, &line).status.success());
+}
+
+#[test]
+fn waiting_for_members_says_if_the_filters_are_the_cause() {
+    let agent = Agent::start(Kind::Serfling, &[]);
+    for (count, advice) in [
+        ("-wait=1", "don't match the filters"),
+        ("-wait=2", "why this node is alone"),
+    ] {
+        let line = ["members", "-tag=role=db", count, "-timeout=1ms"];
+        let said = run(Kind::Serfling, agent.rpc_port, &line).stderr;
+        let said = String::from_utf8_lossy(&said);
+        assert!(said.contains(advice), "{said}");
+    }
 }
 
 #[test]

@@ -7,22 +7,23 @@
 //!
 //! Only a starting agent reads pipes: a running one has clients to serve, and a pipe can't be read twice.
 //!
-//! Of a folder, every file counts whose name ends in `.json`, as in Serf, however the agent is started. Other files are named in
-//! a warning, as there may be keys in them. What the agent itself writes there (`snapshot_path`, `keyring_file` and the like) is no
-//! configuration, whatever its name. A service that may not read a file, because there are keys in it, gets a copy from
+//! Of a [folder](super::folder), the `*.json` files count. But what the agent itself writes there (`snapshot_path`, `keyring_file` and
+//! the like) is no configuration, whatever its name. A service that may not read a file, because there are keys in it, gets a copy from
 //! systemd (`LoadCredential=`), under the same name.
 
-use std::fs::{DirEntry, OpenOptions};
+use std::fmt;
+use std::fs::OpenOptions;
 use std::io;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{OFlags, fcntl_setfl};
-use serde::Deserialize;
+use serde::de::{Deserialize, Deserializer as _, IgnoredAny, MapAccess, Visitor};
 use serde_json::Value as Json;
 use zeroize::Zeroizing;
 
+use super::folder::{Entries, Uses};
 use super::{Key, Report, Settings, ValueKind, keys};
 use crate::agent::StartError;
 use crate::node::files::regular_file;
@@ -30,6 +31,8 @@ use crate::util::lossless;
 
 /// The variable in which systemd tells a service the folder with its copies.
 const COPIES: &str = "CREDENTIALS_DIRECTORY";
+/// The keys whose values are secret.
+const SECRETS: [&str; 2] = ["encrypt_key", "rpc_auth"];
 /// Longer words are not compared with the known ones.
 const COMPARED_CHARS_MAX: usize = 64;
 /// Most mistakes that are told of each file.
@@ -78,10 +81,10 @@ pub(super) fn read(
     let (mut sources, mut others) = (Vec::new(), Vec::new());
     for path in paths {
         if path.is_dir() {
-            let files = files_of(path).map_err(|error| unreadable(path, &error));
-            let (files, unread) = report.take(files).unwrap_or_default();
-            others.extend(unread);
-            let files = files.into_iter();
+            let entries = Entries::of(path).map_err(|error| unreadable(path, &error));
+            let entries = report.take(entries).unwrap_or_default();
+            others.extend(entries.others);
+            let files = entries.read.into_iter();
             sources.extend(files.map(|file| Source::read(file, Pipes::Refuse, true)));
         } else {
             sources.push(Source::read(path.clone(), pipes, false));
@@ -97,14 +100,18 @@ pub(super) fn read(
     let mut merged = Settings::default();
     let mut read = Vec::new();
     for (source, _) in sources.filter(|(_, is_written)| !is_written) {
+        warn_of_replaced_secrets(&merged, &source, report);
+        if pipes == Pipes::Refuse {
+            report.warnings.extend(warning_if_copy_is_old(&source.path));
+        }
         merged.merge(source.settings);
         report.problems.extend(source.report.problems);
         report.warnings.extend(source.report.warnings);
         read.push(source.path);
     }
-    for path in read {
-        let key = merged.owner_of(&path);
-        if let Some(key) = key.or_else(|| flags.owner_of(&path)) {
+    for path in &read {
+        let key = merged.owner_of(path);
+        if let Some(key) = key.or_else(|| flags.owner_of(path)) {
             let path = path.display();
             report.refuse(
                 key,
@@ -113,18 +120,23 @@ pub(super) fn read(
         }
     }
     // Keyrings, tags and handlers may lie there too.
-    let is_named = |file: &Path| merged.mentions(&file.to_string_lossy());
-    others.retain(|file| {
-        // A keyring is beside its snapshot, and has its name with another ending.
-        !paths.contains(file) && !is_named(file) && !is_named(&file.with_extension(""))
-    });
-    for file in others {
-        report.warn(format!(
-            "{} is not read, as its name does not end in .json",
-            file.display()
-        ));
-    }
+    let uses = Uses::new(&read, [&merged, flags]);
+    let unread = others.iter().filter_map(|entry| uses.warning_for(entry));
+    report.warnings.extend(unread);
     merged
+}
+
+/// Warns if a file, such as a backup, has another secret than the files before it.
+fn warn_of_replaced_secrets(before: &Settings, source: &Source, report: &mut Report) {
+    for key in SECRETS {
+        let both = before.text(key).zip(source.settings.text(key));
+        if both.is_some_and(|(before, now)| before != now) {
+            let path = source.path.display();
+            report.warn(format!(
+                "{path}: its {key} replaces another one, of a file that was read before"
+            ));
+        }
+    }
 }
 
 fn unreadable(path: &Path, error: &io::Error) -> StartError {
@@ -141,24 +153,29 @@ fn unreadable(path: &Path, error: &io::Error) -> StartError {
     StartError::wrong(format!("cannot read {}: {error}{advice}", path.display()))
 }
 
-/// The configuration files of a directory, in the order of their names, and its other files, without hidden ones.
-fn files_of(directory: &Path) -> io::Result<(Vec<PathBuf>, Vec<PathBuf>)> {
-    let entries = directory.read_dir()?.collect::<io::Result<Vec<_>>>()?;
-    let begins_with = |entry: &DirEntry, start: &[u8]| {
-        let name = entry.file_name();
-        name.as_encoded_bytes().starts_with(start)
-    };
-    let entries = entries.iter().filter(|entry| !begins_with(entry, b".#"));
-    // Follow links: mounted configuration often consists of links to files, next to links to directories.
-    let files = entries.filter(|entry| !entry.path().is_dir());
-    let is_read = |entry: &&DirEntry| entry.file_name().as_encoded_bytes().ends_with(b".json");
-    let (read, others): (Vec<_>, Vec<_>) = files.partition(is_read);
-    let others = others.into_iter().filter(|entry| !begins_with(entry, b"."));
-    let mut read: Vec<_> = read.into_iter().map(DirEntry::path).collect();
-    let mut others: Vec<_> = others.map(DirEntry::path).collect();
-    read.sort_unstable();
-    others.sort_unstable();
-    Ok((read, others))
+/// Where systemd puts its copy of a file, if this is a service with any.
+fn copy_of(path: &Path) -> Option<PathBuf> {
+    Some(Path::new(&std::env::var_os(COPIES)?).join(path.file_name()?))
+}
+
+/// A warning for a running service that has only the copy of a file, if the file has changed since.
+fn warning_if_copy_is_old(path: &Path) -> Option<String> {
+    let changed = |path: &Path| path.metadata().and_then(|it| it.modified()).ok();
+    let is_old = changed(&copy_of(path)?)? < changed(path)? && regular_file::read(path).is_err();
+    let path = path.display();
+    is_old.then(|| format!("{path} has changed, but the service gets it only when it restarts"))
+}
+
+/// A warning if every user can read a file with keys. A service could not read it either if they can't, unless it gets a copy.
+fn warning_if_public(path: &Path) -> Option<String> {
+    let warning = regular_file::warning_if_public(path)?;
+    Some(match copy_of(path) {
+        Some(copy) if !copy.exists() => format!(
+            "every user of this machine can read the keys in {}; move them to secrets.json",
+            path.display()
+        ),
+        _ => warning,
+    })
 }
 
 /// Reads a file, or the copy that systemd has made of it for a service that may not read it.
@@ -166,9 +183,8 @@ fn read_or_copy(path: &Path) -> io::Result<Vec<u8>> {
     let tried = regular_file::read(path);
     let is_refused = |error: &io::Error| error.kind() == io::ErrorKind::PermissionDenied;
     if tried.as_ref().is_err_and(is_refused)
-        && let Some(folder) = std::env::var_os(COPIES)
-        && let Some(name) = path.file_name()
-        && let Ok(bytes) = regular_file::read(&Path::new(&folder).join(name))
+        && let Some(copy) = copy_of(path)
+        && let Ok(bytes) = regular_file::read(&copy)
     {
         return Ok(bytes);
     }
@@ -189,10 +205,8 @@ fn read_file(path: &Path, pipes: Pipes, report: &mut Report) -> Settings {
     let bytes = bytes.map_err(|error| unreadable(path, &error));
     let bytes = Zeroizing::new(report.take(bytes).unwrap_or_else(|| b"{}".to_vec()));
     let settings = Settings::from_json(path, &bytes, report);
-    let mut keys = ["encrypt_key", "rpc_auth"].iter();
-    if keys.any(|key| settings.text(key).is_some()) {
-        let warning = regular_file::warning_if_public(path);
-        report.warnings.extend(warning);
+    if SECRETS.iter().any(|key| settings.text(key).is_some()) {
+        report.warnings.extend(warning_if_public(path));
     }
     settings
 }
@@ -216,7 +230,7 @@ impl Settings {
     pub fn from_json(path: &Path, json: &[u8], report: &mut Report) -> Self {
         let mut settings = Self::default();
         let text = text_of(json);
-        let mut warn = |what| report.warn(format!("{}: {what}", path.display()));
+        let mut warn = |what: &str| report.warn(format!("{}: {what}", path.display()));
         if text.as_bytes() != json {
             warn("bytes that are not UTF-8 are read as U+FFFD");
         }
@@ -228,6 +242,10 @@ impl Settings {
                 // Serf ignores such text silently, so existing files may contain some.
                 if deserializer.end().is_err() {
                     warn("text after the configuration is ignored");
+                }
+                let mut again = serde_json::Deserializer::from_str(&text);
+                for key in again.deserialize_map(Repeated).unwrap_or_default() {
+                    warn(&format!("only the last {key:?} counts"));
                 }
                 settings.add("", &value, &mut |name, message| {
                     // Each line takes a search through the text.
@@ -277,6 +295,30 @@ impl Settings {
                 refuse(name, message);
             }
         }
+    }
+}
+
+/// Finds the keys that an object has more than once. As in Serf, the last one counts, even if it is empty.
+struct Repeated;
+
+impl<'de> Visitor<'de> for Repeated {
+    type Value = Vec<&'static str>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object of settings")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<Self::Value, A::Error> {
+        let (mut seen, mut repeated) = (Vec::new(), Vec::new());
+        while let Some((name, IgnoredAny)) = object.next_entry::<String, _>()? {
+            match keys().find(|key| key.path.eq_ignore_ascii_case(&name)) {
+                Some(key) if repeated.contains(&key.path) => {}
+                Some(key) if seen.contains(&name) => repeated.push(key.path),
+                Some(_) => seen.push(name),
+                None => {}
+            }
+        }
+        Ok(repeated)
     }
 }
 

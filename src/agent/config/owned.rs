@@ -19,8 +19,13 @@ impl Settings {
         let configured = self.text("keyring_file").map(PathBuf::from);
         configured.or_else(|| {
             self.text("encrypt_key")?;
-            Some(format!("{}.keyring", self.text("snapshot_path")?).into())
+            self.keyring_of_snapshot()
         })
+    }
+
+    /// The file that keeps the keys if there is an `encrypt_key` and no `keyring_file`.
+    pub(in crate::agent) fn keyring_of_snapshot(&self) -> Option<PathBuf> {
+        Some(format!("{}.keyring", self.text("snapshot_path")?).into())
     }
 
     /// The paths that these settings give to the agent, with their keys.

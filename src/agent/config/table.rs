@@ -219,9 +219,10 @@ settings! {
     }
     "Encryption" {
         /// Encrypt gossip with this key: 16, 24 or 32 bytes in base64. The command keygen prints one. Keys that the cluster changes to
-        /// later are kept in keyring_file; a changed encrypt_key counts again.
+        /// later are kept in keyring_file; an encrypt_key that they never included replaces them.
         "encrypt_key" -"encrypt"="KEY" => encrypt_key: Option<keyring::Key>, by encrypt_key;
-        /// Read and save encryption keys in this file, a JSON list. With encrypt_key, the agent creates it.
+        /// Read and save encryption keys in this file, a JSON list. With encrypt_key, the agent creates it, in a form that Serf
+        /// does not read.
         "keyring_file" -"keyring-file"="PATH" => keyring_file: Option<PathBuf>, unset "snapshot_path with .keyring, if encrypt_key is set";
         /// Refuse unencrypted gossip, if this node has a key.
         "encrypt_verify_incoming" => encrypt_verify_incoming: bool = "true", since "0.1.0";
@@ -383,10 +384,13 @@ impl Settings {
         self.0.get(path)?.last().map(Secret::as_str)
     }
 
-    /// Whether a value contains this text.
-    pub(super) fn mentions(&self, text: &str) -> bool {
-        let mut texts = self.0.values().flatten();
-        texts.any(|value| value.as_str().contains(text))
+    /// Whether a value contains this path, and not only a longer name that begins like it.
+    pub(super) fn mentions(&self, path: &str) -> bool {
+        let goes_on = |char: char| char.is_alphanumeric() || "._-+~".contains(char);
+        self.0.values().flatten().any(|value| {
+            let mut rests = value.as_str().split(path).skip(1);
+            rests.any(|rest| !rest.starts_with(goes_on))
+        })
     }
 
     /// Replaces such a value.

@@ -14,24 +14,20 @@ use std::cell::Cell;
 use std::fmt;
 use std::ops::Range;
 
-use aes_gcm::aead::inout::InOutBuf;
-use aes_gcm::aes::cipher::consts::{U12, U16};
-use aes_gcm::aes::cipher::{KeyIvInit, StreamCipher};
-use aes_gcm::aes::{Aes128, Aes192, Aes256};
-use aes_gcm::{AeadInOut, AesGcm, KeyInit, Nonce, Tag};
-use ctr::Ctr32BE;
+use aes_gcm::aes::cipher::StreamCipher;
+use aes_gcm::aes::cipher::consts::U12;
+use aes_gcm::{Nonce, Tag};
 use ghash::GHash;
 use ghash::universal_hash::UniversalHash;
 use rand::CryptoRng;
 use subtle::ConstantTimeEq;
-use zeroize::Zeroizing;
 
+use super::cipher::{BLOCK_BYTES, Cipher, cipher, keystream, wipe_stack};
 use super::keyring::{Key, Keyring};
 
 const VERSION_BYTES: usize = 1;
 const NONCE_BYTES: usize = 12;
 const TAG_BYTES: usize = 16;
-const BLOCK_BYTES: usize = 16;
 
 /// Format of a payload. The number is the payload's first byte.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -134,64 +130,6 @@ impl Payload {
     }
 }
 
-/// A key with its precomputed schedule.
-trait Cipher {
-    /// Encrypts in place and returns the tag. Fails only above 64 GiB.
-    fn encrypt(&self, nonce: &Nonce<U12>, extra: &[u8], text: &mut [u8]) -> Option<Tag>;
-
-    /// Decrypts in place if the tag is correct. Otherwise leaves the text unchanged.
-    fn decrypt(&self, nonce: &Nonce<U12>, extra: &[u8], text: &mut [u8], tag: &Tag) -> bool;
-}
-
-impl<C: AeadInOut<NonceSize = U12, TagSize = U16>> Cipher for C {
-    fn encrypt(&self, nonce: &Nonce<U12>, extra: &[u8], text: &mut [u8]) -> Option<Tag> {
-        let text = InOutBuf::from(text);
-        self.encrypt_inout_detached(nonce, extra, text).ok()
-    }
-
-    fn decrypt(&self, nonce: &Nonce<U12>, extra: &[u8], text: &mut [u8], tag: &Tag) -> bool {
-        let text = InOutBuf::from(text);
-        let result = self.decrypt_inout_detached(nonce, extra, text, tag);
-        result.is_ok()
-    }
-}
-
-/// `None` if the key has a length that [`Key`] does not allow, here and below.
-fn cipher(key: &Key) -> Option<Box<dyn Cipher + Send>> {
-    let key = key.as_bytes();
-    Some(match key.len() {
-        16 => Box::new(AesGcm::<Aes128, U12>::new_from_slice(key).ok()?),
-        24 => Box::new(AesGcm::<Aes192, U12>::new_from_slice(key).ok()?),
-        _ => Box::new(AesGcm::<Aes256, U12>::new_from_slice(key).ok()?),
-    })
-}
-
-/// The keystream of a key from this counter on.
-fn keystream(key: &Key, counter: [u8; BLOCK_BYTES]) -> Option<Box<dyn StreamCipher + Send>> {
-    let key = key.as_bytes();
-    Some(match key.len() {
-        16 => Box::new(Ctr32BE::<Aes128>::new_from_slices(key, &counter).ok()?),
-        24 => Box::new(Ctr32BE::<Aes192>::new_from_slices(key, &counter).ok()?),
-        _ => Box::new(Ctr32BE::<Aes256>::new_from_slices(key, &counter).ok()?),
-    })
-}
-
-/// Tells a key from others, and nothing about it: what a cipher makes of no text. `None` if there is no such cipher.
-#[cfg(feature = "agent")]
-pub(crate) fn fingerprint(key: &Key) -> Option<String> {
-    use base64::Engine as _;
-    // No message has this nonce but by a chance of one to 2^96.
-    let tag = cipher(key)?.encrypt(&Nonce::<U12>::default(), b"fingerprint", &mut []);
-    wipe_stack();
-    Some(base64::engine::general_purpose::STANDARD.encode(tag?))
-}
-
-/// Overwrites the part of the stack where keys were expanded, since moving a value leaves a copy.
-#[inline(never)]
-fn wipe_stack() {
-    Zeroizing::new([0u8; 16 * 1024]);
-}
-
 /// The keys of a ring with their precomputed schedules.
 pub(in crate::gossip) struct Ciphers {
     ring: Keyring,
@@ -211,7 +149,12 @@ impl fmt::Debug for Ciphers {
 
 impl Ciphers {
     pub(in crate::gossip) fn new(ring: Keyring) -> Self {
-        let ciphers = ring.keys().iter().filter_map(cipher).collect();
+        let ciphers = ring
+            .keys()
+            .iter()
+            .map(Key::as_bytes)
+            .filter_map(cipher)
+            .collect();
         wipe_stack();
         Self {
             ring,
@@ -318,11 +261,11 @@ impl Attempt {
     fn new(key: &Key, nonce: &[u8; NONCE_BYTES], extra: &[u8]) -> Option<Self> {
         let mut counter = [0; BLOCK_BYTES];
         let mut hash_key = ghash::Key::default();
-        keystream(key, counter)?.apply_keystream(&mut hash_key);
+        keystream(key.as_bytes(), counter)?.apply_keystream(&mut hash_key);
         // The first block of this keystream is for the tag, the others for the text.
         counter[..NONCE_BYTES].copy_from_slice(nonce);
         counter[BLOCK_BYTES - 1] = 1;
-        let mut stream = keystream(key, counter)?;
+        let mut stream = keystream(key.as_bytes(), counter)?;
         let mut mask = [0; BLOCK_BYTES];
         stream.apply_keystream(&mut mask);
         let mut hash = GHash::new(&hash_key);

@@ -13,6 +13,8 @@ use serde::de::{Deserialize, Deserializer, Error as _};
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
+use super::cipher::fingerprint;
+
 /// Base64 as Go decodes it: surplus bits before the padding are ignored.
 const STANDARD: GeneralPurpose = GeneralPurpose::new(
     &ALPHABET,
@@ -99,6 +101,8 @@ pub struct Keyring {
     keys: Vec<Key>,
     /// The fingerprint of the configured key with which this ring began, if its file is to tell. The key itself may be removed.
     seed: Option<String>,
+    /// If it has a seed: the fingerprints of the latest keys that were removed, at most [`KEYS_MAX`].
+    removed: Vec<String>,
 }
 
 impl Keyring {
@@ -107,33 +111,37 @@ impl Keyring {
         Self {
             keys: vec![primary],
             seed: None,
+            removed: Vec::new(),
         }
     }
 
     /// Creates a ring that begins with a configured key. Its file remembers the fingerprint, so that a later start can tell whether
     /// the cluster has changed its keys since, or the user has configured another one.
-    pub fn seeded(key: Key, fingerprint: String) -> Self {
+    pub fn seeded(key: Key) -> Self {
         Self {
-            seed: Some(fingerprint),
+            seed: fingerprint(key.as_bytes()),
             ..Self::new(key)
         }
     }
 
-    /// Continues with this ring from a file while `key` is configured, which has this fingerprint. If that is not the key with which the ring began, the user
-    /// has changed it: it becomes the primary key, alone if the ring does not have it.
+    /// Continues with this ring from a file while `key` is configured. If that is not the key with which the ring began, the user has
+    /// changed it. Then it becomes the primary key, alone if the ring never had it. But one that the cluster has removed stays out: it was
+    /// written into the configuration before the last change of keys.
     ///
     /// # Errors
     /// [`KeyringError::Unknown`] if the ring began without a configured key, and does not have this one.
-    pub fn resume(mut self, key: Key, fingerprint: String) -> Result<Self, KeyringError> {
-        let is_known = self.keys.contains(&key);
+    pub fn resume(mut self, key: Key) -> Result<Self, KeyringError> {
+        let (seed, is_known) = (fingerprint(key.as_bytes()), self.keys.contains(&key));
+        let was_removed = seed.as_ref().is_some_and(|it| self.removed.contains(it));
         match &self.seed {
-            Some(seed) if *seed == fingerprint => return Ok(self),
+            Some(_) if self.seed == seed => {}
             Some(_) if is_known => self.make_primary(key.as_bytes())?,
-            Some(_) => return Ok(Self::seeded(key, fingerprint)),
+            Some(_) if was_removed => {}
+            Some(_) => return Ok(Self::seeded(key)),
             None if is_known => {}
             None => return Err(KeyringError::Unknown),
         }
-        self.seed = Some(fingerprint);
+        self.seed = seed;
         Ok(self)
     }
 
@@ -178,7 +186,12 @@ impl Keyring {
         match self.keys.iter().position(|have| have.as_bytes() == key) {
             Some(0) => Err(KeyringError::Primary),
             Some(at) => {
-                self.keys.remove(at);
+                let key = self.keys.remove(at);
+                if self.seed.is_some() {
+                    self.removed.extend(fingerprint(key.as_bytes()));
+                    self.removed
+                        .drain(..self.removed.len().saturating_sub(KEYS_MAX));
+                }
                 Ok(())
             }
             None => Ok(()),
@@ -213,7 +226,7 @@ pub enum KeyringFileError {
 
 impl Keyring {
     /// Parses the content of a keyring file: a JSON array of keys in base64, the primary key first. If the ring began with a
-    /// configured key, the array is in an object, beside that key's fingerprint.
+    /// configured key, the array is in an object, beside the fingerprints of that key and of removed ones.
     ///
     /// # Errors [`KeyringFileError`].
     #[cfg(feature = "agent")]
@@ -221,6 +234,8 @@ impl Keyring {
         #[derive(serde::Deserialize)]
         struct Seeded {
             begun_with: String,
+            #[serde(default)]
+            removed: Vec<String>,
             keys: Vec<String>,
         }
         let wrong = |error: serde_json::Error| KeyringFileError::Json {
@@ -232,7 +247,7 @@ impl Keyring {
         }
         let seeded: Seeded = serde_json::from_str(text).map_err(wrong)?;
         let mut ring = Self::from_base64(seeded.keys)?;
-        ring.seed = Some(seeded.begun_with);
+        (ring.seed, ring.removed) = (Some(seeded.begun_with), seeded.removed);
         Ok(ring)
     }
 
@@ -250,9 +265,12 @@ impl Keyring {
     pub fn to_json(&self) -> String {
         // There is room for all from the start: a text that grows leaves copies of keys in freed memory. The line
         // of a key has up to 50 bytes.
-        let mut text = String::with_capacity(64 * (2 + self.keys.len()));
+        let mut text = String::with_capacity(64 * (2 + self.keys.len() + self.removed.len()));
         if let Some(seed) = &self.seed {
-            text.extend(["{\"begun_with\": \"", seed, "\", \"keys\": "]);
+            let removed = self.removed.iter().map(|print| format!("\"{print}\""));
+            let removed = removed.collect::<Vec<_>>().join(", ");
+            text.extend(["{\"begun_with\": \"", seed, "\", \"removed\": ["]);
+            text.extend([&removed, "], \"keys\": "]);
         }
         let mut before = "[\n  \"";
         for key in &self.keys {
@@ -379,7 +397,6 @@ mod tests {
 
     #[test]
     fn a_ring_outlives_the_configured_key_until_that_is_changed() {
-        let print = |byte: u8| format!("print of {byte}");
         let key = |byte: u8| Key::new(&[byte; 16]).unwrap();
         let keys = |ring: &Keyring| {
             ring.keys()
@@ -388,29 +405,34 @@ mod tests {
                 .collect::<Vec<_>>()
         };
         let reread = |ring: &Keyring| Keyring::from_json(&ring.to_json()).unwrap();
-        // The cluster has changed from 1 to 2, and got 3 beside it.
-        let mut ring = Keyring::seeded(key(1), print(1))
-            .resume(key(1), print(1))
-            .unwrap();
-        ring.install(key(2)).unwrap();
-        ring.make_primary(&[2; 16]).unwrap();
-        ring.remove(&[1; 16]).unwrap();
+        // The cluster has changed from 1 to 5, then to 2, and got 3 beside it.
+        let mut ring = Keyring::seeded(key(1)).resume(key(1)).unwrap();
+        for (old, new) in [(1, 5), (5, 2)] {
+            ring.install(key(new)).unwrap();
+            ring.make_primary(&[new; 16]).unwrap();
+            ring.remove(&[old; 16]).unwrap();
+        }
         ring.install(key(3)).unwrap();
-        for (configured, expected) in [(1, &[2, 3][..]), (2, &[2, 3]), (3, &[3, 2]), (4, &[4])] {
-            let resumed = reread(&ring)
-                .resume(key(configured), print(configured))
-                .unwrap();
+        // The configuration is brought up to date, and put back from a backup.
+        let updated = reread(&reread(&ring).resume(key(2)).unwrap());
+        assert_eq!(keys(&updated.resume(key(1)).unwrap()), [2, 3]);
+        for (configured, expected) in [
+            (1, &[2, 3][..]),
+            (2, &[2, 3]),
+            (3, &[3, 2]),
+            (4, &[4]),
+            (5, &[2, 3]),
+        ] {
+            let resumed = reread(&ring).resume(key(configured)).unwrap();
             assert_eq!(keys(&resumed), expected, "{configured}");
             // The next start with that key finds the same.
-            let again = reread(&resumed)
-                .resume(key(configured), print(configured))
-                .unwrap();
+            let again = reread(&resumed).resume(key(configured)).unwrap();
             assert_eq!(again, resumed);
         }
         // A list that was written for `keyring_file` alone.
         let list = Keyring::from_json(&format!("[\"{}\"]", key(2).to_base64())).unwrap();
-        assert_eq!(keys(&list.clone().resume(key(2), print(2)).unwrap()), [2]);
-        assert_eq!(list.resume(key(1), print(1)), Err(KeyringError::Unknown));
+        assert_eq!(keys(&list.clone().resume(key(2)).unwrap()), [2]);
+        assert_eq!(list.resume(key(1)), Err(KeyringError::Unknown));
     }
 
     #[test]
