@@ -125,8 +125,9 @@ pub(super) struct Reconnect {
     join_from: Instant,
     /// What the joins under way are for.
     joins: Vec<Wanted>,
-    /// The nodes that are being peeked at. Where nothing answers, that takes seconds, in which the network may heal: so pings go on.
-    peeks: Vec<NodeName>,
+    /// The nodes that are being peeked at, and where. If nothing answers, that takes seconds, in which the network may heal: so pings
+    /// go on, perhaps to other addresses.
+    peeks: HashMap<NodeName, SocketAddr>,
     /// Addresses that nodes have left which have returned since the last round. Others may be there now.
     vacated: Vec<SocketAddr>,
     /// Number of nodes that are gone and never answered.
@@ -147,7 +148,7 @@ impl Reconnect {
             eager_until: now + EAGER_TIME,
             join_from: now,
             joins: Vec::new(),
-            peeks: Vec::new(),
+            peeks: HashMap::new(),
             vacated: Vec::new(),
             gone_unverified: 0,
             stopped: false,
@@ -380,8 +381,8 @@ impl Reconnect {
         // A quarter of the questions to a node that was silent before are peeks.
         let peeks = rests || was_silent && cx.rng.random::<f64>() < 0.25;
         let has_room = self.joins.len() + self.peeks.len() < PEEKS_MAX;
-        if peeks && has_room && !self.peeks.contains(name) {
-            self.peeks.push(name.clone());
+        if peeks && has_room && !self.peeks.contains_key(name) {
+            self.peeks.insert(name.clone(), to);
             let peek = Peek::Gone(name.clone());
             cx.open(to, Purpose::Exchange(Exchange::Peek(peek)));
         } else if !rests {
@@ -441,14 +442,15 @@ impl Reconnect {
     /// Handles an ack. Returns whether it belongs to a ping of a node that is gone.
     pub(super) fn handle_ack(&mut self, cx: &mut Context, sequence: u32) -> bool {
         let name = self.pinged.get(&sequence).cloned();
-        name.map(|name| self.handle_sign(cx, &name)).is_some()
+        name.map(|name| self.handle_sign(cx, &name, self.sought_at(&name)))
+            .is_some()
     }
 
     /// Handles the end of a peek. `is_ours` tells whether the node there belongs to this cluster; it is `None` without an answer.
     pub(super) fn handle_peek(&mut self, cx: &mut Context, name: &NodeName, is_ours: Option<bool>) {
-        self.peeks.retain(|peeked_at| peeked_at != name);
+        let at = self.peeks.remove(name);
         match is_ours {
-            Some(true) => self.handle_sign(cx, name),
+            Some(true) => self.handle_sign(cx, name, at),
             Some(false) => {
                 if let Some(gone) = self.gone.get_mut(name) {
                     gone.rests = gone.rests.saturating_add(1);
@@ -458,22 +460,21 @@ impl Reconnect {
         }
     }
 
-    /// Joins a node that is gone and has answered, unless another one was joined just now.
-    fn handle_sign(&mut self, cx: &mut Context, name: &NodeName) {
+    /// Joins a node that is gone and has answered at this address, unless another one was joined just now.
+    fn handle_sign(&mut self, cx: &mut Context, name: &NodeName, at: Option<SocketAddr>) {
         let Some(gone) = self.gone.get_mut(name) else {
             return;
         };
         gone.rests = 0;
-        let to = gone.places.first().map(ToString::to_string);
         self.search_faster(cx.now);
         let wanted = Wanted::Gone(name.clone());
-        if let Some(to) = to
+        if let Some(to) = at
             && cx.now >= self.join_from
             && !self.joins.contains(&wanted)
         {
             info!("serf: {name} answers at {to}; comparing states with it");
             self.join_from = cx.now + EAGER_INTERVAL;
-            self.join(cx, wanted, to);
+            self.join(cx, wanted, to.to_string());
         }
     }
 

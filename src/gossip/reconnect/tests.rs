@@ -183,6 +183,27 @@ fn a_node_is_pinged_and_joined_while_a_look_at_it_lasts() {
     assert!(scene.answer(&asked));
 }
 
+/// A stranger may have the address at which it was pinged last.
+#[test]
+fn a_node_is_joined_where_a_look_has_found_it() {
+    let mut scene = Scene::new(0, &[]);
+    scene.lose(9);
+    assert!(scene.pass(60 * SECOND, Peeks::Last).contains(&Asked::Peek));
+    scene.lose(8);
+    let (now, reconnect) = (scene.cx.now, &mut scene.reconnect);
+    reconnect.handle_returned(now, &"n8".into(), addr(18));
+    while scene.reconnect.sought_at("n9") != Some(addr(8)) {
+        scene.pass(SECOND, Peeks::Last);
+    }
+    let (cx, reconnect) = (&mut scene.cx, &mut scene.reconnect);
+    reconnect.handle_peek(cx, &"n9".into(), Some(true));
+    let actions = scene.cx.actions();
+    assert!(
+        matches!(&actions[..], [Action::Join(_, at)] if at == "10.0.0.9:7946"),
+        "{actions:?}"
+    );
+}
+
 #[test]
 fn a_stranger_at_the_address_of_a_node_that_is_gone_is_hardly_ever_asked() {
     let mut scene = Scene::new(1, &[]);
