@@ -8,7 +8,7 @@
 //! | [moved](Question::HasMoved): it is at that other address | that is true | it has not |
 //! | [member](Question::IsMember): an unknown node tells of a new one | it is a member | it is none |
 //! | [knows more](Question::KnowsMore) than this node, such as its own incarnation | do a push/pull with it | |
-//! | [rival](Question::IsRival): another node with this node's name | it was here first | the name is this node's |
+//! | [rival](Question::IsRival): another node with this node's name | it exists | this node keeps the name |
 //!
 //! A node is asked by pings with its name, so another one that has the address now says nothing. Only a new node is asked by a
 //! *peek*, a push/pull without any nodes: the answer has to list this node. A member may answer through others, as to a probe: in a
@@ -102,7 +102,7 @@ struct Check {
     since: Instant,
     /// When it is asked next. Until then it has time to answer, whatever else is checked.
     next: Instant,
-    /// Identifies the acks of its pings. It can't be guessed, so only the pinged node can answer.
+    /// Identifies the acks of its pings. It can't be guessed, so only the pinged node can answer, or a member that is asked to ping it.
     sequence: u32,
     /// How often it was asked without an answer.
     silences: u32,
@@ -376,6 +376,18 @@ impl Checks {
         };
         let check = self.checks.remove(at);
         handle_yes(cx, check);
+        true
+    }
+
+    /// Handles a ping. Returns whether it is this node's own for a rival: then that address is another one of this machine.
+    pub(super) fn handle_ping(&mut self, cx: &mut Context, sequence: u32) -> bool {
+        let is_it =
+            |check: &Check| check.question == Question::IsRival && check.sequence == sequence;
+        let Some(at) = self.checks.iter().position(is_it) else {
+            return false;
+        };
+        self.checks.remove(at);
+        cx.emit(GossipEvent::Unrivalled);
         true
     }
 

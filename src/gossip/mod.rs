@@ -591,6 +591,9 @@ impl Gossip {
     fn handle_ping(&mut self, from: SocketAddr, ping: &Ping<'_>) {
         let (cx, members) = (&mut self.cx, &self.members);
         let name = &*ping.source_node;
+        if *name == *members.name && self.checks.handle_ping(cx, ping.seq) {
+            return;
+        }
         let to = ping.answer_to(from);
         let member = members.at(name, to);
         let node = member.and_then(|id| members.get(id));

@@ -6,13 +6,14 @@
 //! A few forged packets could evict a node from a cluster of Serf. Four rules prevent that here:
 //! - Only active members that have answered this node before can vote, once each, from their own address.
 //! - A member only votes for a node that has answered it at the address it has for it, and asks it first if necessary.
-//! - A node leaves only if more than half of all possible voters know the other one. A member from which no packets arrive is
-//!   no possible voter: in a star, the one in the middle decides.
-//! - It leaves only once the other one has answered. If it has restarted at another address, the members vote for its former self.
+//! - A node leaves only if more than half of all possible voters know the other one. A node that has just started does not count
+//!   members from which no packets arrive: in a star, the one in the middle decides.
+//! - The loser leaves only once the winner has answered. A node that has restarted at another address loses to its former self.
 //!
 //! A node that looks for its cluster is told that it has found it only once its name is undisputed: programs decide then, by their
 //! names among other things.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -27,7 +28,7 @@ use crate::cluster::Output;
 use crate::model::{ClusterError, MemberStatus, NodeName, QueryId, QueryRequest};
 use crate::util::lossless;
 
-/// Nodes that have run for longer than this are equally old in a name conflict.
+/// Nodes that have run for longer than this have not just started, and are equally old in a name conflict.
 const AGE_MAX: Duration = Duration::from_secs(30);
 /// Longer than it takes to learn that the other node has gone.
 const LOWER_WAITS: Duration = Duration::from_secs(3);
@@ -73,7 +74,8 @@ impl Tally {
 enum Vote {
     #[default]
     None,
-    Open(Tally),
+    /// Answers are counted, and so are the other addresses that they name.
+    Open(Tally, BTreeMap<SocketAddr, u32>),
     /// The winner is asked whether it is there.
     Lost(Tally),
 }
@@ -192,7 +194,7 @@ impl NameConflict {
         }
     }
 
-    /// Handles that the other node with this node's name is there. It stays if it has won the vote, or if nobody can vote.
+    /// Handles that the other node with this node's name has answered. This one goes if it has lost the vote, or if nobody can vote.
     pub(super) fn handle_outranked(
         &mut self,
         cx: &mut Context,
@@ -214,10 +216,11 @@ impl NameConflict {
         cx.outputs.push(Output::Evicted { reason });
     }
 
-    /// Handles that the other node with this node's name does not answer. The members will find that out too, or packets got lost.
+    /// Handles that the other node with this node's name does not answer. Packets may have been lost, so another vote follows.
     pub(super) fn handle_unrivalled(&mut self, cx: &mut Context) {
         if matches!(self.vote, Vote::Lost(_)) {
             info!("serf: The winner of the name conflict resolution does not answer; staying");
+            self.vote = Vote::None;
             self.vote_again(cx);
         }
     }
@@ -226,7 +229,7 @@ impl NameConflict {
     pub(super) fn handle_asked(&mut self, cx: &mut Context, asked: Result<(), ClusterError>) {
         match asked {
             Ok(()) => {
-                self.vote = Vote::Open(Tally::default());
+                self.vote = Vote::Open(Tally::default(), BTreeMap::new());
                 self.votes += 1;
             }
             Err(error) => {
@@ -239,11 +242,13 @@ impl NameConflict {
     pub(super) fn handle_vote(&mut self, cx: &Context, payload: &[u8]) {
         match ConflictResponse::decode(payload) {
             Ok(response) => {
-                if let Vote::Open(tally) = &mut self.vote {
-                    let is_ours = response.addr == Some(cx.gossip.advertise());
+                if let Vote::Open(tally, others) = &mut self.vote {
                     tally.answers += 1;
-                    tally.ours += u32::from(is_ours);
-                    self.rival = response.addr.filter(|_| !is_ours).or(self.rival);
+                    match response.addr {
+                        Some(addr) if addr == cx.gossip.advertise() => tally.ours += 1,
+                        Some(addr) => *others.entry(addr).or_default() += 1,
+                        None => {}
+                    }
                 }
             }
             Err(error) => error!("serf: Failed to decode conflict query response: {error}"),
@@ -252,27 +257,29 @@ impl NameConflict {
 
     /// Handles the end of the vote on this node's name.
     pub(super) fn handle_end(&mut self, cx: &mut Context, members: &MemberList) {
-        let Vote::Open(tally) = self.vote else {
+        let Vote::Open(tally, others) = std::mem::take(&mut self.vote) else {
             return;
         };
+        let winner = others.into_iter().max_by_key(|(_, votes)| *votes);
+        let winner = winner.map(|(addr, _)| addr).or(self.rival);
+        let is_new = cx.age() < AGE_MAX;
         let voters = members.iter().filter(|member| {
             // Failed ones count as well, because a forged message may have declared them dead.
             member.status != MemberStatus::Left
                 && *member.name != *cx.config.name
                 && cx.gossip.has_answered(&member.name)
-                && cx.gossip.hears(member.socket_addr()) != Some(false)
+                && !(is_new && cx.gossip.hears(member.socket_addr()) == Some(false))
         });
         let voters = voters.count() as u32;
-        if let Some(rival) = self.rival.filter(|_| tally.is_lost(voters)) {
+        if let Some(winner) = winner.filter(|_| tally.is_lost(voters)) {
             self.vote = Vote::Lost(tally);
-            return cx.gossip.challenge(cx.now, rival);
+            return cx.gossip.challenge(cx.now, winner);
         }
         let Tally { answers, ours } = tally;
         info!(
             "serf: {ours} of {answers} votes are for this node in name conflict resolution, and {voters} nodes may vote; staying"
         );
         if tally.is_won() {
-            self.vote = Vote::None;
             self.end_search(cx);
         } else {
             // A new node does not know all voters yet.
@@ -282,7 +289,6 @@ impl NameConflict {
 
     /// Follows a vote that has decided nothing with another one, a few times.
     fn vote_again(&mut self, cx: &mut Context) {
-        self.vote = Vote::None;
         if self.votes < VOTES_MAX {
             have_them_vote(cx);
         } else {

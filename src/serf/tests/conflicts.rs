@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::gossip::codec::message::Ack;
+use crate::gossip::codec::message::{Ack, Ping};
 
 /// Another node uses this node's name. Returns the query of the vote, if there is one.
 fn contested(scene: &mut Scene) -> Option<QueryId> {
@@ -76,6 +76,44 @@ fn nobody_goes_for_a_winner_that_does_not_answer() {
     assert!(!is_told_to_go(&mut scene));
     scene.handle_from(addr(2), answer("n2", second, &vote(66), 0));
     assert!(evicted(&mut scene));
+}
+
+#[test]
+fn the_winner_is_at_the_address_with_most_votes() {
+    for (most, last, goes) in [(66, 77, true), (77, 66, false)] {
+        let mut scene = Scene::new();
+        for voter in 2..=4 {
+            scene.meet(&format!("n{voter}"), voter);
+            scene.verify(&format!("n{voter}"));
+        }
+        let query = contested(&mut scene).expect("the cluster is asked");
+        for (voter, known_as) in [(2, most), (3, most), (4, last)] {
+            let name = format!("n{voter}");
+            scene.handle_from(addr(voter), answer(&name, query, &vote(known_as), 0));
+        }
+        assert_eq!(evicted(&mut scene), goes);
+    }
+}
+
+/// It listens on all addresses of its machine, and has advertised another one before.
+#[test]
+fn a_node_is_no_rival_of_its_own() {
+    let mut scene = Scene::new();
+    scene.meet("n2", 2);
+    scene.verify("n2");
+    let query = contested(&mut scene).expect("the cluster is asked");
+    scene.handle_from(addr(2), answer("n2", query, &vote(66), 0));
+    let seq = (0..100).find_map(|_| {
+        scene.wait(Duration::from_millis(100));
+        pings(&mut scene, addr(66)).pop()
+    });
+    scene.handle_gossip(&Message::Ping(Ping {
+        seq: seq.expect("the winner is asked"),
+        node: "me".into(),
+        source_node: "me".into(),
+        ..Ping::default()
+    }));
+    assert!(!evicted(&mut scene));
 }
 
 /// The seeds that have answered since the last call.
