@@ -64,7 +64,7 @@ fn resume(
     warnings: &mut Vec<String>,
 ) -> Result<Keyring, StartError> {
     let (path, before) = (path.display(), ring.keys().to_vec());
-    let ring = ring.resume(key).map_err(|error: KeyringError| {
+    let ring = ring.resume(key.clone()).map_err(|error: KeyringError| {
         let text = format!(
             "encrypt_key is none of the keys in keyring_file {path}: remove one of the two"
         );
@@ -74,6 +74,9 @@ fn resume(
         warnings.push(format!(
             "encrypt_key is new, and replaces the keys in {path}; to stay with members that keep theirs, set the one that `serfling keys -list` shows there"
         ));
+    }
+    if !ring.keys().contains(&key) {
+        info!("agent: The cluster has replaced encrypt_key; to go back to it, remove {path}");
     }
     Ok(ring)
 }

@@ -502,6 +502,7 @@ fn a_file_in_the_folder_that_is_not_read_is_named() {
 /// A script that makes files in a folder, and a part of the only warning of a check; empty if there is none. `key FILE` writes a key.
 const FOLDERS: &[(&str, &str)] = &[
     ("key .secrets", "/.secrets is not read"),
+    ("key .gitkey", "/.gitkey is not read"),
     (
         "mkdir conf.d; key conf.d/k.json",
         "/conf.d/k.json is not read, as it is in a subfolder",

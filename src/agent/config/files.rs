@@ -35,7 +35,7 @@ const COPIES: &str = "CREDENTIALS_DIRECTORY";
 const SECRETS: [&str; 2] = ["encrypt_key", "rpc_auth"];
 /// Longer words are not compared with the known ones.
 const COMPARED_CHARS_MAX: usize = 64;
-/// Most mistakes that are told of each file.
+/// Most mistakes that are told of each file, and most files that are named as not read.
 const MISTAKES_MAX: usize = 50;
 /// Largest number of similar names to suggest.
 const SIMILAR_MAX: usize = 3;
@@ -120,9 +120,9 @@ pub(super) fn read(
         }
     }
     // Keyrings, tags and handlers may lie there too.
-    let uses = Uses::new(&read, [&merged, flags]);
+    let uses = Uses::new(read.iter().chain(paths), [&merged, flags]);
     let unread = others.iter().filter_map(|entry| uses.warning_for(entry));
-    report.warnings.extend(unread);
+    report.warnings.extend(unread.take(MISTAKES_MAX));
     merged
 }
 

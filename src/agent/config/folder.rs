@@ -1,8 +1,8 @@
 //! What lies in a folder of configuration files: which files are read, and which of the others are named in a warning.
 //!
 //! Every file is read whose name ends in `.json`, as in Serf, however the agent is started. There may be keys in any other, also in a
-//! hidden one or in a subfolder, so it is named unless it has a known use: the settings mention it, the agent writes it, or an editor,
-//! git or a container's runtime keeps it there.
+//! hidden one or in a subfolder, so it is named unless it has a known use: the settings mention it, the agent writes it, or a tool such as
+//! git keeps it there.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -37,10 +37,11 @@ fn name_of(path: &Path) -> &[u8] {
     path.file_name().unwrap_or_default().as_encoded_bytes()
 }
 
-/// Whether this is one of the hidden entries that Kubernetes, git or vi make, or an empty one that keeps a folder.
+/// Whether this is one of the entries that a file system, git, Kubernetes or vi make, or an empty hidden one that keeps a folder.
 fn belongs_to_a_tool(path: &Path) -> bool {
     match name_of(path) {
-        [b'.', b'.', ..] | [b'.', b'g', b'i', b't', ..] | [b'.', .., b'.', b's', b'w', _] => true,
+        b"lost+found" | b".git" | b".gitignore" | b".gitattributes" => true,
+        [b'.', b'.', ..] | [b'.', .., b'.', b's', b'w', _] => true,
         [b'.', ..] => path.metadata().is_ok_and(|metadata| metadata.len() == 0),
         _ => false,
     }
@@ -48,15 +49,17 @@ fn belongs_to_a_tool(path: &Path) -> bool {
 
 /// The uses that a file may have.
 pub(super) struct Uses<'a> {
-    /// The files that were read, without links.
+    /// The files and folders that were read, without links.
     read: Vec<PathBuf>,
     settings: [&'a Settings; 2],
 }
 
 impl<'a> Uses<'a> {
-    pub(super) fn new(read: &[PathBuf], settings: [&'a Settings; 2]) -> Self {
-        let read = read.iter().filter_map(|path| path.canonicalize().ok());
-        let read = read.collect();
+    pub(super) fn new(
+        read: impl Iterator<Item = &'a PathBuf>,
+        settings: [&'a Settings; 2],
+    ) -> Self {
+        let read = read.filter_map(|path| path.canonicalize().ok()).collect();
         Self { read, settings }
     }
 

@@ -219,7 +219,7 @@ settings! {
     }
     "Encryption" {
         /// Encrypt gossip with this key: 16, 24 or 32 bytes in base64. The command keygen prints one. Keys that the cluster changes to
-        /// later are kept in keyring_file; an encrypt_key that they never included replaces them.
+        /// later are kept in keyring_file; if encrypt_key changes to a key that is new to the node, it replaces them.
         "encrypt_key" -"encrypt"="KEY" => encrypt_key: Option<keyring::Key>, by encrypt_key;
         /// Read and save encryption keys in this file, a JSON list. With encrypt_key, the agent creates it, in a form that Serf
         /// does not read.

@@ -141,8 +141,8 @@ impl Account {
         self
     }
 
-    /// The same in about `room` bytes. The names of helpers and accusers go first, then the oldest remarks. No kind is left out as such: a later sign
-    /// of life, for example, tells that the remarks before it are over.
+    /// The same in about `room` bytes: without the names in probes and suspicions, and with fewer remarks. No kind is left out as such:
+    /// a later sign of life, for example, tells that the remarks before it are over.
     fn brief(mut self, room: usize) -> Self {
         if encoded(&self).len() <= room {
             return self;
