@@ -17,7 +17,7 @@ patiently() {
     tries=0
     until "$@" > /dev/null 2>&1; do
         tries=$((tries + 1))
-        if [ $tries -gt 400 ]; then echo "gave up: $*"; exit 9; fi
+        if [ $tries -gt 400 ]; then echo "gave up: $*"; kill $!; exit 9; fi
         sleep 0.05
     done
 }
