@@ -76,7 +76,7 @@ fn resume(
         ));
     }
     if !ring.keys().contains(&key) {
-        info!("agent: The cluster has replaced encrypt_key; to go back to it, remove {path}");
+        info!("agent: encrypt_key is out of use, as the cluster has changed its keys since");
     }
     Ok(ring)
 }
