@@ -259,6 +259,16 @@ const CASES: &[(&str, &str)] = &[
     ),
     ("n1 alive: 3 stream mute", "small-packets-only"),
     ("n1 alive: 5 stream down", "no-tcp"),
+    // It has just ended, or was started again, and no probe has met it since.
+    ("n1 alive: 3 stream refused", "unclear"),
+    (
+        "n1 alive: 3 stream refused / n3 alive started=2:",
+        "unclear",
+    ),
+    (
+        "n1 alive: 3 stream refused / n3 alive started=60:",
+        "no-tcp",
+    ),
     (
         "n1 alive: 9 relayed x4, 8 direct, 7 stream down x2 / n3 alive:",
         "answers-only",

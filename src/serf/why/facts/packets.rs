@@ -1,6 +1,6 @@
 //! How connections to a member ended, and how packets fared.
 
-use super::{Fact, Facts, SAME_ATTEMPT, SEVERAL, is_life, is_silence};
+use super::{Fact, Facts, SAME_ATTEMPT, SAME_TIME, SEVERAL, is_life, is_silence};
 use crate::gossip::journal::{Answer, HardProbe, LARGE_BYTES, Note, Tcp};
 use crate::serf::why::{Account, Remark};
 
@@ -101,20 +101,14 @@ impl<'a> Facts<'a> {
         self.note(Fact::SmallArrive, arrive);
         self.note(Fact::LargeArrive, largest >= largest_lost.max(LARGE_BYTES));
         self.note(Fact::Silent, none > late);
-        let ends = |wanted: &[Tcp]| {
-            self.count(|_, it| matches!(&it.note, Note::Stream(tcp) if wanted.contains(tcp)))
-        };
-        let no_streams = ends(&[Tcp::NoConnection, Tcp::Refused]);
-        let mute = ends(&[Tcp::Mute]);
+        let no_streams = self.count(|_, it| self.is_blocked_stream(it));
+        let mute = self.count(|_, it| it.note == Note::Stream(Tcp::Mute));
         let is_large = largest_lost >= LARGE_BYTES && direct >= SEVERAL || mute > 0;
         self.note(Fact::LargeLost, is_present && is_large);
         self.note(Fact::Stuck, mute > 1 && none == 0 && no_streams == 0);
         self.note(Fact::NoStreams, is_present && no_streams > 0);
         self.note(Fact::Late, late > 0 && late >= none);
-        let fail = |_: &Account, it: &Remark| {
-            matches!(it.note, Note::Stream(Tcp::NoConnection | Tcp::Refused))
-        };
-        let failures = small_lost.saturating_add(self.count(fail));
+        let failures = small_lost.saturating_add(no_streams);
         let is_content = |own: &Account| own.others_hard == 0 && own.run.unanswered.is_none();
         let is_content = self.own().is_some_and(is_content);
         self.note(Fact::Content, is_content && failures >= SEVERAL);
@@ -123,6 +117,19 @@ impl<'a> Facts<'a> {
         // On a busy machine, some answers over TCP are too late.
         let is_tcp_only = tcp >= STEADY_OF_ALL.max(none.saturating_mul(2));
         self.note(Fact::TcpOnly, is_tcp_only && late.max(relayed) == 0);
+    }
+
+    /// Whether a remark tells that connections don't get through. A machine also refuses them if its agent has just ended: so that counts
+    /// only if the agent says that it ran then, or if it goes on for longer than probes need to miss an agent.
+    fn is_blocked_stream(&self, remark: &Remark) -> bool {
+        match remark.note {
+            Note::Stream(Tcp::NoConnection) => true,
+            Note::Stream(Tcp::Refused) => match self.own() {
+                Some(own) => own.run.started > remark.last,
+                None => remark.first.saturating_sub(remark.last) >= SAME_TIME,
+            },
+            _ => false,
+        }
     }
 
     /// Whether it answered between its first silence and its failure.
