@@ -192,9 +192,11 @@ fn a_node_is_joined_where_a_look_has_found_it() {
     scene.lose(8);
     let (now, reconnect) = (scene.cx.now, &mut scene.reconnect);
     reconnect.handle_returned(now, &"n8".into(), addr(18));
-    while scene.reconnect.sought_at("n9") != Some(addr(8)) {
+    let is_sought_elsewhere = (0..60).any(|_| {
         scene.pass(SECOND, Peeks::Last);
-    }
+        scene.reconnect.sought_at("n9") == Some(addr(8))
+    });
+    assert!(is_sought_elsewhere);
     let (cx, reconnect) = (&mut scene.cx, &mut scene.reconnect);
     reconnect.handle_peek(cx, &"n9".into(), Some(true));
     let actions = scene.cx.actions();
