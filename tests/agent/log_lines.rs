@@ -4,7 +4,7 @@
 use std::io::Write;
 use std::net::{TcpStream, UdpSocket};
 
-use crate::common::agent::{Agent, Kind};
+use crate::common::agent::{Agent, Kind, with_lines_apart};
 use crate::common::cli;
 use crate::common::wait_for;
 
@@ -244,6 +244,19 @@ fn act(step: &'static str, node: &Agent, peer: &mut Agent) {
             }
         }
     }
+}
+
+#[test]
+fn entries_that_serf_has_written_into_one_line_are_read_apart() {
+    let entry = |text: &str| format!("    2026/12/26 01:27:59 [INFO] {text}");
+    let (first, second, third) = (entry("a"), entry("b"), entry("c"));
+    let log = format!("{first}{second}==> Caught signal\n\n\n{third}\n");
+    let mut lines = masked(&with_lines_apart(&log));
+    lines.retain(|line| !line.is_empty());
+    assert_eq!(
+        lines,
+        ["[INFO] a", "[INFO] b", "==> Caught signal", "[INFO] c"]
+    );
 }
 
 #[test]

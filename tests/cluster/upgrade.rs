@@ -15,8 +15,11 @@ use serfling::client::{Client, Options};
 /// Number of nodes in the usual test.
 const NODES: usize = 10;
 const EVERY: Duration = Duration::from_millis(200);
-/// Time limit for a replaced node to be complete again, on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Time limit for anything. Now and then Serf's gossip misses a node, which gets the event with a push/pull. Its agent makes the first
+/// one up to a minute after its start, and then one in 30 seconds, perhaps with a node that has just started and lacks the event too.
+const PATIENCE: Duration = Duration::from_secs(180);
+/// Most events that are sent while earlier ones may still be missing somewhere. A push/pull has only those of the last 512 times.
+const AHEAD_MAX: usize = 200;
 
 /// At most one pair of events in so many may arrive in reverse order anywhere: what the first node reverses, all others hear so.
 const REVERSED_ONE_IN: usize = 10;
@@ -123,10 +126,14 @@ struct Load {
     thread: std::thread::JoinHandle<()>,
 }
 
+/// An event, and the node that was being replaced then.
+type SentEvent = (String, Option<usize>);
+
 #[derive(Default)]
 struct Sent {
-    /// Each event, and the node that was being replaced then.
-    events: Vec<(String, Option<usize>)>,
+    events: Vec<SentEvent>,
+    /// So many of the first have reached all nodes.
+    arrived: usize,
     replacing: Option<usize>,
 }
 
@@ -141,7 +148,7 @@ impl Load {
                 let mut sent = to.lock().unwrap();
                 let via = number % ports.len();
                 let replacing = sent.replacing;
-                if replacing != Some(via) {
+                if replacing != Some(via) && sent.events.len() < sent.arrived + AHEAD_MAX {
                     let mut client = connect(ports[via]);
                     for half in ["a", "b"] {
                         let name = format!("load-{number}{half}");
@@ -157,14 +164,23 @@ impl Load {
         Self { sent, over, thread }
     }
 
-    /// Sets the node that is being replaced. Returns the events before, each with the node that was being replaced then.
-    fn replace(&self, which: Option<usize>) -> Vec<(String, Option<usize>)> {
-        let mut sent = self.sent.lock().unwrap();
-        sent.replacing = which;
-        sent.events.clone()
+    /// Sets the node that is being replaced.
+    fn replace(&self, which: Option<usize>) {
+        self.sent.lock().unwrap().replacing = which;
     }
 
-    fn end(self) -> Vec<(String, Option<usize>)> {
+    /// The events so far.
+    fn events(&self) -> Vec<SentEvent> {
+        self.sent.lock().unwrap().events.clone()
+    }
+
+    /// Waits until the first events, which are these, have reached all nodes.
+    fn wait_arrived(&self, places: &[Place], events: &[SentEvent]) {
+        wait_heard(places, events);
+        self.sent.lock().unwrap().arrived = events.len();
+    }
+
+    fn end(self) -> Vec<SentEvent> {
         self.over.store(true, Ordering::Relaxed);
         self.thread.join().unwrap();
         std::mem::take(&mut self.sent.lock().unwrap().events)
@@ -177,8 +193,15 @@ fn connect(port: u16) -> Client {
 }
 
 fn wait_until(what: &str, places: &[Place], mut holds: impl FnMut() -> bool) {
+    wait_while(places, || {
+        (!holds()).then(|| format!("gave up waiting: {what}"))
+    });
+}
+
+/// Waits as long as there is a complaint.
+fn wait_while(places: &[Place], mut complaint: impl FnMut() -> Option<String>) {
     let deadline = Instant::now() + PATIENCE;
-    while !holds() {
+    while let Some(complaint) = complaint() {
         if Instant::now() > deadline {
             for place in places {
                 println!("== {}", place.name);
@@ -186,19 +209,25 @@ fn wait_until(what: &str, places: &[Place], mut holds: impl FnMut() -> bool) {
                     println!("{kind:?}:\n{log}");
                 }
             }
-            panic!("gave up waiting: {what}");
+            panic!("{complaint}");
         }
         std::thread::sleep(Duration::from_millis(50));
     }
 }
 
-/// Whether each node has reported each event, except those that were sent while it was being replaced.
-fn all_have_heard(places: &[Place], events: &[(String, Option<usize>)]) -> bool {
-    places.iter().enumerate().all(|(number, place)| {
-        let heard = place.heard();
-        let mut events = events.iter();
-        events.all(|(event, replacing)| *replacing == Some(number) || heard.contains_key(event))
-    })
+/// Waits until each node has reported each event, except those that were sent while it was being replaced.
+fn wait_heard(places: &[Place], events: &[SentEvent]) {
+    wait_while(places, || {
+        places.iter().enumerate().find_map(|(number, place)| {
+            let heard = place.heard();
+            let is_missed = |(event, replacing): &&SentEvent| {
+                *replacing != Some(number) && !heard.contains_key(event)
+            };
+            let missed = Vec::from_iter(events.iter().filter(is_missed));
+            let kind = place.agent.as_ref().map(|agent| agent.kind);
+            (!missed.is_empty()).then(|| format!("{} ({kind:?}) has missed {missed:?}", place.name))
+        })
+    });
 }
 
 /// The document's definition of `view`, without the last line of the block, which calls it.
@@ -270,11 +299,10 @@ fn replace_all(count: usize, steps: &[(Kind, Kind)]) {
             assert_eq!(before.matches(" alive ").count(), count, "{before}");
             assert!(before.contains(" az=1b,dc=east,role=web"), "{before}");
             // An event may overtake an earlier one, which a node that starts again then takes for old.
-            let events = load.replace(Some(number));
-            wait_until("all have heard every event", &places, || {
-                all_have_heard(&places, &events)
-            });
+            load.replace(Some(number));
+            load.wait_arrived(&places, &load.events());
             places[number].stop();
+            let before_the_end = load.events();
             places[number].start(to, None);
             wait_until("the new one knows what the old one knew", &places, || {
                 view(to, port) == before
@@ -286,6 +314,8 @@ fn replace_all(count: usize, steps: &[(Kind, Kind)]) {
                 view.lines()
                     .any(|line| line.starts_with(&alive) && line.contains(" alive "))
             });
+            // A node that lacks an event which the old agent has heard may give its own an earlier time, and that counts as old too.
+            load.wait_arrived(&places, &before_the_end);
             load.replace(None);
         }
         let kinds = places
@@ -309,9 +339,7 @@ fn replace_all(count: usize, steps: &[(Kind, Kind)]) {
             .all(|place| handled(place).is_ok_and(|text| text.contains("it")))
     });
     assert!(events.len() > 2 * count);
-    wait_until("all have heard the last events", &places, || {
-        all_have_heard(&places, &events)
-    });
+    wait_heard(&places, &events);
     // Serf itself reverses some on a busy machine: it handles what has come, while the packet is still being read.
     let reversed: BTreeSet<String> = places.iter().flat_map(Place::reversed).collect();
     let pairs = events.len() / 2;

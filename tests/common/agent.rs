@@ -198,7 +198,7 @@ impl Agent {
 
     /// The agent's whole output.
     pub fn log(&self) -> String {
-        read_log(self.child.id(), &self.folder.path().join("log"))
+        read_log(self.kind, self.child.id(), &self.folder.path().join("log"))
     }
 
     /// The folder with its files.
@@ -263,7 +263,7 @@ impl Agent {
 }
 
 /// Reads an agent's log once it contains all that the agent has said so far: one of its threads writes files.
-pub(crate) fn read_log(process: u32, path: &Path) -> String {
+pub(crate) fn read_log(kind: Kind, process: u32, path: &Path) -> String {
     /// A disk may hang.
     const CHECKS_MAX: usize = 1000;
     let threads = || {
@@ -286,7 +286,27 @@ pub(crate) fn read_log(process: u32, path: &Path) -> String {
         std::thread::sleep(Duration::from_millis(1));
     }
     let bytes = std::fs::read(path).unwrap_or_default();
-    String::from_utf8_lossy(&bytes).into_owned()
+    let log = String::from_utf8_lossy(&bytes);
+    match kind {
+        Kind::Reference => with_lines_apart(&log),
+        Kind::Serfling => log.into_owned(),
+    }
+}
+
+/// Serf's log with each entry on its own line. Its agent writes an entry and the line break separately, and another thread may write
+/// between the two.
+pub(crate) fn with_lines_apart(log: &str) -> String {
+    /// How an entry begins: with the year, or as a message for the operator.
+    const BEGINNINGS: [&str; 2] = ["    20", "==> "];
+    let starts = BEGINNINGS.iter().flat_map(|text| log.match_indices(text));
+    let starts = starts.map(|(at, _)| at);
+    let mut joints = Vec::from_iter(starts.filter(|at| *at > 0 && !log[..*at].ends_with('\n')));
+    joints.sort_unstable();
+    let mut log = log.to_owned();
+    for at in joints.into_iter().rev() {
+        log.insert(at, '\n');
+    }
+    log
 }
 
 fn new_folder() -> tempfile::TempDir {

@@ -93,6 +93,7 @@ const RUNNING: &str = "Log data will now stream in";
 
 /// An agent in a namespace, with exactly the given flags. Killed when dropped.
 pub struct AgentInside {
+    kind: Kind,
     child: Killed,
     log: PathBuf,
     _folder: tempfile::TempDir,
@@ -114,6 +115,7 @@ impl AgentInside {
             .stdout(file.try_clone().expect("a second handle"))
             .stderr(file);
         Self {
+            kind,
             child: Killed(command.spawn().expect("nsenter runs")),
             log,
             _folder: folder,
@@ -127,7 +129,7 @@ impl AgentInside {
 
     /// Its whole output.
     pub fn log(&self) -> String {
-        super::agent::read_log(self.child.id(), &self.log)
+        super::agent::read_log(self.kind, self.child.id(), &self.log)
     }
 
     /// Waits until it serves or has ended. Returns whether it serves.

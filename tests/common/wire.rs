@@ -60,6 +60,7 @@ impl Wire {
         Node {
             wire: self,
             at,
+            kind,
             child,
             log,
         }
@@ -70,13 +71,14 @@ impl Wire {
 pub struct Node<'a> {
     wire: &'a Wire,
     at: usize,
+    kind: Kind,
     child: Child,
     log: PathBuf,
 }
 
 impl Node<'_> {
     pub fn log(&self) -> String {
-        super::agent::read_log(self.child.id(), &self.log)
+        super::agent::read_log(self.kind, self.child.id(), &self.log)
     }
 
     pub fn wait_log(&self, text: &str) {
