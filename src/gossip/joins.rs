@@ -204,6 +204,15 @@ impl Joins {
         self.go_on(cx, members);
     }
 
+    /// Cancels the joins of nodes that are gone.
+    pub(super) fn cancel_of_gone(&mut self, cx: &mut Context, members: &Members) {
+        let is_of_gone = |join: &Join| matches!(join.wanted, Some((Wanted::Gone(_), _)));
+        let joins = self.joins.iter().filter(|(_, join)| is_of_gone(join));
+        for join in Vec::from_iter(joins.map(|(number, _)| *number)) {
+            self.cancel(cx, members, join);
+        }
+    }
+
     /// Whether attempts are ready that had to wait for the next turn.
     pub(super) fn has_work(&self) -> bool {
         !self.ready.is_empty()

@@ -132,6 +132,8 @@ pub use timing::Timing;
 
 /// A node is busy if its turns are late by 1/4 of the time that a ping may take.
 const BUSY_SHARE: u32 = 4;
+/// A node has paused if a turn is late by so many probe intervals. One that is only busy must still find its cluster.
+const PAUSE_INTERVALS: u32 = 2;
 
 /// A gossip node: memberlist's protocol, without sockets and without a clock.
 pub struct Gossip {
@@ -212,6 +214,7 @@ impl Gossip {
     /// Handles an event of the network.
     pub fn handle_network(&mut self, now: Instant, event: NetworkEvent<'_>) {
         self.cx.now = now;
+        self.discard_answers_after_pause(self.lag());
         self.members.forget_host();
         self.dissemination.begin_input();
         let (cx, members) = (&mut self.cx, &self.members);
@@ -245,9 +248,9 @@ impl Gossip {
     pub fn handle_timeout(&mut self, now: Instant) {
         self.cx.now = now;
         self.dissemination.begin_input();
-        if let Some(due) = self.next_deadline() {
-            self.note_lag(now.saturating_duration_since(due));
-        }
+        let lag = self.lag();
+        self.discard_answers_after_pause(lag);
+        self.note_lag(lag);
         let cx = &mut self.cx;
         let sparingly = self.push_pulls.is_catching_up();
         self.dissemination
@@ -340,6 +343,23 @@ impl Gossip {
     /// Returns the next event for the delegate.
     pub fn poll_event(&mut self) -> Option<GossipEvent> {
         self.cx.poll_event()
+    }
+
+    /// How late this turn is.
+    fn lag(&self) -> Duration {
+        let due = self.next_deadline().filter(|due| *due < self.cx.now);
+        due.map_or(Duration::ZERO, |due| self.cx.now - due)
+    }
+
+    /// If this node has stood still, answers have waited in its sockets for an unknown time. Those that lead to a push/pull don't count:
+    /// the address may have another owner by now, whose cluster would merge with this one.
+    fn discard_answers_after_pause(&mut self, lag: Duration) {
+        if lag >= PAUSE_INTERVALS * self.cx.timing.probe_interval {
+            self.probes.cancel(&mut self.cx);
+            self.joins.cancel_of_gone(&mut self.cx, &self.members);
+            self.reconnect.handle_pause(self.cx.now);
+            self.perform();
+        }
     }
 
     /// Accounts for a turn that came `lag` later than it was due. A node that is a little late is too busy to judge others as usual.

@@ -8,7 +8,8 @@
 //!
 //! What is asked by name can't join another node that has the address now. Now and then, a node that is gone is looked for
 //! by a *peek* instead: a push/pull without any nodes. The answer names the node there, and joins no cluster. If
-//! it is a known node, addresses have changed places, and it is joined. A stranger is left alone.
+//! it is a known node, addresses have changed places, and it is joined. A stranger is left alone. An answer
+//! says who *had* the address, so none counts that may have waited while this node stood still.
 //!
 //! All nodes of a cluster do the same, so the chance that this one asks falls with the number of living nodes: together
 //! they ask each node that is gone about once a second, and each seed a little less often. After a success, and after the
@@ -126,8 +127,8 @@ pub(super) struct Reconnect {
     /// What the joins under way are for.
     joins: Vec<Wanted>,
     /// The nodes that are being peeked at, and where. If nothing answers, that takes seconds, in which the network may heal: so pings
-    /// go on, perhaps to other addresses.
-    peeks: HashMap<NodeName, SocketAddr>,
+    /// go on, perhaps to other addresses. After a pause, the address is no longer known.
+    peeks: HashMap<NodeName, Option<SocketAddr>>,
     /// Addresses that nodes have left which have returned since the last round. Others may be there now.
     vacated: Vec<SocketAddr>,
     /// Number of nodes that are gone and never answered.
@@ -382,7 +383,7 @@ impl Reconnect {
         let peeks = rests || was_silent && cx.rng.random::<f64>() < 0.25;
         let has_room = self.joins.len() + self.peeks.len() < PEEKS_MAX;
         if peeks && has_room && !self.peeks.contains_key(name) {
-            self.peeks.insert(name.clone(), to);
+            self.peeks.insert(name.clone(), Some(to));
             let peek = Peek::Gone(name.clone());
             cx.open(to, Purpose::Exchange(Exchange::Peek(peek)));
         } else if !rests {
@@ -448,7 +449,7 @@ impl Reconnect {
 
     /// Handles the end of a peek. `is_ours` tells whether the node there belongs to this cluster; it is `None` without an answer.
     pub(super) fn handle_peek(&mut self, cx: &mut Context, name: &NodeName, is_ours: Option<bool>) {
-        let at = self.peeks.remove(name);
+        let at = self.peeks.remove(name).flatten();
         match is_ours {
             Some(true) => self.handle_sign(cx, name, at),
             Some(false) => {
@@ -458,6 +459,20 @@ impl Reconnect {
             }
             None => {}
         }
+    }
+
+    /// Handles that this node has stood still, and that the joins of nodes that are gone were cancelled: they are asked anew, and what
+    /// they have answered so far is void.
+    pub(super) fn handle_pause(&mut self, now: Instant) {
+        for (_, name) in self.pinged.drain() {
+            if let Some(gone) = self.gone.get_mut(&name) {
+                gone.sequence = None;
+            }
+        }
+        self.peeks.values_mut().for_each(|at| *at = None);
+        self.joins
+            .retain(|wanted| matches!(wanted, Wanted::Seed(_)));
+        self.search_faster(now);
     }
 
     /// Joins a node that is gone and has answered at this address, unless another one was joined just now.

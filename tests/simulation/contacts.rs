@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serfling::cluster::Cluster;
+use serfling::gossip::internals::{Key, Keyring};
 use serfling::model::{MemberStatus, Operation, Tags};
 use serfling::rpc;
 use serfling::serf::SerfConfig;
@@ -182,8 +183,17 @@ fn all_may_start_at_once() {
 
 /// A cluster of the nodes `0..4` and one of `4..8`, with snapshots.
 fn two_clusters(seed: u64) -> World {
+    two_clusters_with(seed, None)
+}
+
+/// The same, and both have this key.
+fn two_clusters_with(seed: u64, key: Option<Key>) -> World {
     let mut world = World::new(seed);
-    (0..8).for_each(|node| world.spawn_from_disk(node));
+    let keyring = key.map(|key| Keyring::new(key).to_json());
+    for node in 0..8 {
+        world.disks.entry(node).or_default().keyring = keyring.clone();
+        world.spawn_from_disk(node);
+    }
     for first in [0, 4] {
         (first + 1..first + 4).for_each(|node| _ = world.join(node, first));
     }
@@ -246,6 +256,53 @@ fn a_cluster_does_not_hear_the_events_for_the_former_owner_of_an_address() {
             let has_heard = format!("{told:?}").contains("deploy");
             assert_eq!(has_heard, node < 4, "n{node}: {told:?}");
         }
+    }
+}
+
+/// A node that looks for its cluster stops at any moment. Until it reads the answers, all addresses have other owners.
+#[test]
+fn answers_that_waited_during_a_pause_join_no_other_cluster() {
+    let mut merged = Vec::new();
+    for has_key in [false, true] {
+        for millis in 0..16 {
+            let key = has_key.then(|| Key::new(&[7; 16]).unwrap());
+            let mut world = two_clusters_with(millis, key);
+            world.kill(0);
+            world.run(20 * SECOND);
+            world.spawn_from_disk(0);
+            world.run(Duration::from_millis(millis));
+            world.pause(0);
+            world.run(SECOND);
+            for (gone, stranger) in [(1, 5), (2, 6), (3, 7)] {
+                world.kill(gone);
+                world.kill(stranger);
+                world.place(stranger, World::addr(gone));
+                world.spawn_from_disk(stranger);
+            }
+            world.run(4 * SECOND);
+            world.resume(0);
+            world.run(30 * SECOND);
+            if (4..8).any(|other| world.status(0, other).or(world.status(other, 0)).is_some()) {
+                merged.push((has_key, millis));
+            }
+        }
+    }
+    assert_eq!(merged, []);
+}
+
+#[test]
+fn a_node_that_paused_while_it_looked_for_its_cluster_finds_it() {
+    for millis in 0..16 {
+        let mut world = World::new(millis);
+        world.start_from_disks(4);
+        world.kill(0);
+        world.run(20 * SECOND);
+        world.spawn_from_disk(0);
+        world.run(Duration::from_millis(millis));
+        world.pause(0);
+        world.run(5 * SECOND);
+        world.resume(0);
+        world.run_until(3 * SECOND, World::converged);
     }
 }
 

@@ -207,6 +207,25 @@ fn a_node_is_joined_where_a_look_has_found_it() {
 }
 
 #[test]
+fn after_a_pause_only_answers_to_new_questions_count() {
+    let mut scene = Scene::new(0, &[]);
+    scene.lose(9);
+    let before = scene.pass(60 * SECOND, Peeks::Last);
+    assert!(before.contains(&Asked::Peek));
+    let (cx, reconnect) = (&mut scene.cx, &mut scene.reconnect);
+    reconnect.handle_pause(cx.now);
+    reconnect.handle_peek(cx, &"n9".into(), Some(true));
+    assert_eq!(scene.asked(Peeks::Last), []);
+    let after = scene.pass(2 * SECOND, Peeks::Last);
+    for asked in before {
+        if let Asked::Ping(sequence) = asked {
+            assert!(!scene.reconnect.handle_ack(&mut scene.cx, sequence));
+        }
+    }
+    assert!(scene.answer(&after));
+}
+
+#[test]
 fn a_stranger_at_the_address_of_a_node_that_is_gone_is_hardly_ever_asked() {
     let mut scene = Scene::new(1, &[]);
     scene.lose(9);
