@@ -11,7 +11,7 @@
 //! | [rival](Question::IsRival): another node with this node's name | it exists | this node keeps the name |
 //!
 //! A node is asked by pings with its name, so another one that has the address now says nothing. Only a new node is asked by a
-//! *peek*, a push/pull without any nodes: the answer has to list this node. A member may answer through others, as to a probe: in a
+//! *peek*, a push/pull without any nodes: the answer has to list it, and this node. A member may answer through others, as to a probe: in a
 //! star, the outer nodes never reach each other.
 //!
 //! What others say of a node may be newer than what is being checked: it refutes suspicions, and each refutation is a new claim. So the

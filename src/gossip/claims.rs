@@ -307,7 +307,7 @@ impl Gossip {
         };
         let stop = loop {
             let is_known =
-                |name: &str| self.reconnect.looks_for(name) || self.members.living(name).is_some();
+                |name: &str| self.reconnect.misses(name) || self.members.living(name).is_some();
             match merge.step(&mut self.cx, &self.members, is_known) {
                 Step::Next => {}
                 Step::Merge {

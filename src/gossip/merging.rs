@@ -13,7 +13,7 @@
 use std::collections::{HashSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 
-use super::action::Exchange;
+use super::action::{Exchange, Peek};
 use super::codec::message::{Claim, NodeState};
 use super::codec::stream::PushPull;
 use super::context::Context;
@@ -39,6 +39,8 @@ enum Task {
     /// They tell whether their node belongs to this cluster: it is known here, or this node is known there.
     Peek {
         is_ours: bool,
+        /// A certain node is asked, and has not named itself yet. Another one may have its address, even one of this cluster.
+        lacks_asked: bool,
         /// The hosts of its members.
         hosts: HashSet<IpAddr>,
     },
@@ -142,9 +144,13 @@ impl Merges {
                 Exchange::Join(_) | Exchange::First { joins: true, .. }
             );
         let (task, is_look) = match exchange {
-            Exchange::Peek(_) => {
-                let (is_ours, hosts) = (false, HashSet::new());
-                (Task::Peek { is_ours, hosts }, true)
+            Exchange::Peek(ref peek) => {
+                let task = Task::Peek {
+                    is_ours: false,
+                    lacks_asked: matches!(peek, Peek::Newcomer(_)),
+                    hosts: HashSet::new(),
+                };
+                (task, true)
             }
             _ if joins && members.admission.merge_delegate.is_some() => (Task::Ask, false),
             _ => (Task::Merge(None), false),
@@ -195,7 +201,15 @@ impl Merges {
     /// Ends the task of a state after its last node. Returns its result, unless another task follows.
     pub(super) fn end(&mut self, mut merge: Merge) -> Option<Merged> {
         match merge.task {
-            Task::Peek { is_ours, hosts } => Some(Merged::Peeked(merge.exchange, is_ours, hosts)),
+            Task::Peek {
+                is_ours,
+                lacks_asked,
+                hosts,
+            } => Some(Merged::Peeked(
+                merge.exchange,
+                is_ours && !lacks_asked,
+                hosts,
+            )),
             Task::Merge(_) => Some(Merged::Whole(merge.exchange, merge.state)),
             Task::Ask => {
                 merge.state.rewind();
@@ -234,7 +248,14 @@ impl Merge {
         };
         let at = claim.socket_addr();
         match &mut self.task {
-            Task::Peek { is_ours, hosts } => {
+            Task::Peek {
+                is_ours,
+                lacks_asked,
+                hosts,
+            } => {
+                if let Exchange::Peek(Peek::Newcomer(name)) = &self.exchange {
+                    *lacks_asked &= **name != *claim.node || at != self.answerer;
+                }
                 let is_me = *claim.node == *members.name && at == Some(members.advertise);
                 let is_its_own = at == self.answerer && is_known(&claim.node);
                 *is_ours |= claim.is_active() && (is_me || is_its_own);

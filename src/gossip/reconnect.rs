@@ -4,6 +4,7 @@
 //! |---|---|---|---|---|
 //! | seed | configuration | push/pull, unless a living member is there | the node that answers belongs to this cluster | ask again, without end |
 //! | gone | failed members, the snapshot | ping by name | do a push/pull with it | ask less and less |
+//! | caller | its ping, while this node is alone | ping by name | peek whether it knows this node | forget it |
 //! | gone, and has left | members that left | not at all | | |
 //!
 //! What is asked by name can't join another node that has the address now. Now and then, a node that is gone is looked for
@@ -100,6 +101,11 @@ struct Gone {
 }
 
 impl Gone {
+    /// Whether it is only known by its ping.
+    const fn is_caller(&self) -> bool {
+        self.until.is_some()
+    }
+
     /// Adds addresses at which it may be, unless there are enough.
     fn add_places(&mut self, more: &[SocketAddr]) {
         for place in more {
@@ -188,6 +194,12 @@ impl Reconnect {
         self.gone.get(name).is_some_and(|gone| !gone.left)
     }
 
+    /// Whether a node of this name that has belonged to this cluster is looked for.
+    pub(super) fn misses(&self, name: &str) -> bool {
+        let gone = self.gone.get(name);
+        gone.is_some_and(|gone| !gone.left && !gone.is_caller())
+    }
+
     /// Where this node looks for one of this name, if it does.
     pub(super) fn sought_at(&self, name: &str) -> Option<SocketAddr> {
         let gone = self.gone.get(name).filter(|gone| !gone.left)?;
@@ -235,8 +247,8 @@ impl Reconnect {
         self.bound_unverified(cx, members);
     }
 
-    /// Looks for a node that has pinged this one, though it is not known here: it may be from before this node restarted. This
-    /// lasts for a round only: it pings again if it is real.
+    /// Looks for a node that has pinged this one, though it is not known here: it may be from before this node restarted, or a stranger
+    /// that was asked to. This lasts for a round only, or for a peek: it pings again if it is real.
     pub(super) fn add_caller(
         &mut self,
         cx: &mut Context,
@@ -322,7 +334,9 @@ impl Reconnect {
     fn ask_gone(&mut self, cx: &mut Context, members: &Members) {
         let now = cx.now;
         let is_over = |gone: &Gone| gone.until.is_some_and(|until| until <= now);
-        let callers = self.gone.iter().filter(|(_, gone)| is_over(gone));
+        let callers = self.gone.iter();
+        let callers =
+            callers.filter(|(name, gone)| is_over(gone) && !self.peeks.contains_key(*name));
         let callers: Vec<NodeName> = callers.map(|(name, _)| name.clone()).collect();
         for name in callers {
             self.remove(&name);
@@ -381,18 +395,29 @@ impl Reconnect {
         let rests = gone.rests > 0;
         // A quarter of the questions to a node that was silent before are peeks.
         let peeks = rests || was_silent && cx.rng.random::<f64>() < 0.25;
-        let has_room = self.joins.len() + self.peeks.len() < PEEKS_MAX;
-        if peeks && has_room && !self.peeks.contains_key(name) {
-            self.peeks.insert(name.clone(), Some(to));
-            let peek = Peek::Gone(name.clone());
-            cx.open(to, Purpose::Exchange(Exchange::Peek(peek)));
-        } else if !rests {
+        let has_peeked = peeks && self.peek(cx, name, to);
+        if !has_peeked
+            && !rests
+            && let Some(gone) = self.gone.get_mut(name)
+        {
             // Random, so that only the pinged node can answer.
             let sequence = *gone.sequence.get_or_insert_with(|| cx.unguessable());
             self.pinged.insert(sequence, name.clone());
             // It may be dead or invented, so no broadcasts are piggybacked.
             cx.send_alone(to, &members.ping(sequence, name));
         }
+    }
+
+    /// Looks who has this address of a node that is gone, unless that is being done or there are too many peeks. Returns whether it does.
+    fn peek(&mut self, cx: &mut Context, name: &NodeName, at: SocketAddr) -> bool {
+        let has_room = self.joins.len() + self.peeks.len() < PEEKS_MAX;
+        let peeks = has_room && !self.peeks.contains_key(name);
+        if peeks {
+            self.peeks.insert(name.clone(), Some(at));
+            let peek = Peek::Gone(name.clone());
+            cx.open(at, Purpose::Exchange(Exchange::Peek(peek)));
+        }
+        peeks
     }
 
     /// Asks some of the seeds: on average, all living nodes together ask each one every second.
@@ -442,9 +467,14 @@ impl Reconnect {
 impl Reconnect {
     /// Handles an ack. Returns whether it belongs to a ping of a node that is gone.
     pub(super) fn handle_ack(&mut self, cx: &mut Context, sequence: u32) -> bool {
-        let name = self.pinged.get(&sequence).cloned();
-        name.map(|name| self.handle_sign(cx, &name, self.sought_at(&name)))
-            .is_some()
+        let Some(name) = self.pinged.get(&sequence).cloned() else {
+            return false;
+        };
+        match self.sought_at(&name) {
+            Some(at) if !self.misses(&name) => _ = self.peek(cx, &name, at),
+            at => self.handle_sign(cx, &name, at),
+        }
+        true
     }
 
     /// Handles the end of a peek. `is_ours` tells whether the node there belongs to this cluster; it is `None` without an answer.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serfling::cluster::Cluster;
-use serfling::gossip::internals::{Key, Keyring};
+use serfling::gossip::internals::{Claim, Key, Keyring, Message, Ping, Versions};
 use serfling::model::{MemberStatus, Operation, Tags};
 use serfling::rpc;
 use serfling::serf::SerfConfig;
@@ -259,6 +259,64 @@ fn a_cluster_does_not_hear_the_events_for_the_former_owner_of_an_address() {
     }
 }
 
+/// Whoever asks the member of which such news tells is answered by one of its own cluster.
+#[test]
+fn a_cluster_with_two_addresses_of_another_takes_no_members_of_that_one() {
+    let mut world = two_clusters(1);
+    for (gone, stranger) in [(2, 6), (3, 7)] {
+        world.kill(gone);
+        world.kill(stranger);
+        world.place(stranger, World::addr(gone));
+        world.spawn_from_disk(stranger);
+    }
+    world.run(SECOND);
+    let news = Claim {
+        incarnation: 9,
+        node: "n3".into(),
+        addr: Some(World::addr(3).ip()),
+        port: World::addr(3).port(),
+        versions: Some(Versions::CURRENT),
+        ..Claim::default()
+    };
+    world.inject(6, World::addr(0), Message::Claim(news).to_bytes());
+    world.run(10 * SECOND);
+    assert_apart(&world);
+}
+
+/// It was asked in place of the former owner of its address.
+#[test]
+fn a_node_that_is_alone_does_not_join_a_stranger_that_pings_it_for_another() {
+    let mut world = two_clusters(1);
+    (0..4).for_each(|node| world.kill(node));
+    world.spawn(0);
+    let ping = Ping {
+        seq: 1,
+        node: "n0".into(),
+        target: Some(World::addr(0).ip()),
+        port: World::addr(0).port(),
+        ..Ping::default()
+    };
+    world.inject(4, World::addr(1), Message::IndirectPing(ping).to_bytes());
+    world.run(10 * SECOND);
+    assert_apart(&world);
+}
+
+#[test]
+fn a_node_without_files_joins_the_members_that_still_ping_it() {
+    for (seed, millis) in [(1, 1), (2, 200), (3, 400)] {
+        let mut world = World::new(seed);
+        world.start_from_disks(3);
+        let delay = Duration::from_millis(millis);
+        world.network.delay = (delay, delay);
+        // Members would find it with their next push/pull, too.
+        world.run(10 * SECOND);
+        world.kill(0);
+        world.spawn(0);
+        let took = world.run_until(7 * SECOND, World::converged);
+        println!("with a delay of {delay:?}, it was a member after {took:?}");
+    }
+}
+
 /// A node that looks for its cluster stops at any moment. Until it reads the answers, all addresses have other owners.
 #[test]
 fn answers_that_waited_during_a_pause_join_no_other_cluster() {
@@ -282,7 +340,8 @@ fn answers_that_waited_during_a_pause_join_no_other_cluster() {
             world.run(4 * SECOND);
             world.resume(0);
             world.run(30 * SECOND);
-            if (4..8).any(|other| world.status(0, other).or(world.status(other, 0)).is_some()) {
+            let knows = |node, other| world.status(node, other).is_some();
+            if (4..8).any(|other| knows(0, other) || knows(other, 0)) {
                 merged.push((has_key, millis));
             }
         }
