@@ -198,6 +198,10 @@ pub(super) fn encode_state(members: &Members, history: &History) -> Vec<u8> {
             state.left_members.push(Cow::Borrowed(name));
         }
     }
+    // The buffer orders those of one time by a random hash. The same history gives the same state, so a simulation can be repeated.
+    state
+        .events
+        .sort_unstable_by(|a, b| (a.ltime, &a.name, a.payload).cmp(&(b.ltime, &b.name, b.payload)));
     let names_bytes = STATUSES_BYTES_MAX - statuses_left + LEFT_BYTES_MAX - left_left;
     let mut encoded = Vec::with_capacity(names_bytes);
     state.encode(&mut encoded);

@@ -159,7 +159,6 @@ pub(crate) fn run(options: Options) -> Summary {
     chaos.rest();
     chaos.clone_one();
     chaos.go_quiet();
-    chaos.assert_apart();
     chaos.count();
     chaos.summary
 }

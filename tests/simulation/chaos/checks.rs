@@ -25,7 +25,7 @@ impl Chaos {
     /// Checks the outputs of a node until there are no new ones.
     pub(super) fn observe(&mut self, node: usize) {
         if node >= self.world.strangers_from {
-            return;
+            return self.assert_apart();
         }
         loop {
             let written = self.have_clients_write(node);

@@ -152,8 +152,10 @@ impl Chaos {
                 responses,
             } => {
                 self.summary.records += 1;
+                // The queue of a client that did not read may have had no room for the answers.
                 if name.starts_with(HANDLED)
                     && timeout >= HANDLED_WITHIN
+                    && !client.was_stalled
                     && !self.unsound.contains(&process)
                 {
                     assert!(

@@ -54,7 +54,8 @@ impl Chaos {
 
     /// Starts a second machine with a member's name and files, at its own address. It must end, and the member stay.
     pub(super) fn clone_one(&mut self) {
-        if self.world.strangers_from == usize::MAX {
+        // A clone learns of the member from another one.
+        if self.world.strangers_from == usize::MAX || self.world.count() < 2 {
             return;
         }
         let Some(node) = self.any_up() else { return };
