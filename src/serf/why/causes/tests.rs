@@ -3,7 +3,7 @@
 //! Accounts are separated by `/`. Each begins with the member and the status that n3 has for it. `!` marks a member that had
 //! trouble with most others too, `0` one that knows nobody else; `+` and `-` mark one that hears n3, or does not, although packets to n3 get lost.
 //! What the member knows of itself follows, in seconds: `started=50`. Remarks follow with their age in seconds;
-//! `x2` is one that was repeated.
+//! `x2` is one that was repeated, and `20..3` one that was first made 20 seconds ago.
 
 use std::time::Duration;
 
@@ -261,6 +261,9 @@ const CASES: &[(&str, &str)] = &[
     ("n1 alive: 5 stream down", "no-tcp"),
     // It has just ended, or was started again, and no probe has met it since.
     ("n1 alive: 3 stream refused", "unclear"),
+    // One of Serf's agents does not say when it has started.
+    ("n1 alive: 12..3 stream refused x2", "unclear"),
+    ("n1 alive: 13..3 stream refused x2", "no-tcp"),
     (
         "n1 alive: 3 stream refused / n3 alive started=2:",
         "unclear",
@@ -342,10 +345,11 @@ fn remark(text: &str) -> Remark {
         "late-turn" => Note::Late(600),
         other => panic!("{other}"),
     };
-    let last = words[0].parse::<u32>().unwrap() * 1000;
+    let (first, last) = words[0].split_once("..").unwrap_or((words[0], words[0]));
+    let [first, last] = [first, last].map(|age| age.parse::<u32>().unwrap() * 1000);
     let count = words.last().and_then(|word| word.strip_prefix('x'));
     Remark {
-        first: last,
+        first,
         last,
         count: count.map_or(1, |count| count.parse().unwrap()),
         note,
