@@ -56,7 +56,8 @@ fn report(arguments: &Arguments, wrong: &[CliError], report: &Report) -> Result 
     let texts = report.problems.iter().map(|error| {
         let mut text = format!("==> {error}");
         if error.may_change() {
-            text.push_str(" (this may change until the start)");
+            // The error may end with a command to copy.
+            text.push_str("\n    (this may change until the start)");
         }
         with_hint(&text, listen_hint(error))
     });

@@ -175,7 +175,8 @@ fn the_packaged_service_has_keys_that_no_other_user_can_read() {
     assert!(unit.contains("\nLoadCredential=secrets.json:/etc/serfling/secrets.json\n"));
     let mut lines = unit.lines();
     let start = lines.find_map(|line| line.strip_prefix("ExecStart="));
-    let folder = tempfile::tempdir().unwrap();
+    // Every user must be able to get there, which `TMPDIR` may not allow.
+    let folder = tempfile::tempdir_in("/tmp").unwrap();
     let settings = folder.path().join("agent.json");
     std::fs::copy(dist.join("agent.json"), settings).unwrap();
     let secrets = std::fs::read_to_string(dist.join("secrets.json")).unwrap();
@@ -212,7 +213,7 @@ kill $!
 echo '{{}}' > cluster.json
 chmod 000 cluster.json
 {start} -bind=127.0.0.1:$GOSSIP -rpc-addr=127.0.0.1:$RPC -snapshot=snapshot > strict
-grep -o 'run: chmod a+r ./cluster.json' strict
+grep -o 'run: chmod .*' strict
 "#
     );
     let output = run(Kind::Serfling, folder.path(), &script);

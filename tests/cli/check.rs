@@ -503,6 +503,9 @@ fn a_file_in_the_folder_that_is_not_read_is_named() {
 const FOLDERS: &[(&str, &str)] = &[
     ("key .secrets", "/.secrets is not read"),
     ("key .gitkey", "/.gitkey is not read"),
+    ("key ..keys", "/..keys is not read"),
+    ("snapshot; key snapshot.key", "/snapshot.key is not read"),
+    ("snapshot; touch snapshot snapshot.compact", ""),
     (
         "mkdir conf.d; key conf.d/k.json",
         "/conf.d/k.json is not read, as it is in a subfolder",
@@ -613,7 +616,7 @@ fn a_check_lists_everything_and_says_what_may_change() {
         ],
     );
     assert!(!valid);
-    const MAY_CHANGE: &str = "(this may change until the start)";
+    const MAY_CHANGE: &str = "    (this may change until the start)";
     for (text, may_change) in [
         ("-retry-interval: invalid duration", false),
         ("Invalid tag: 'role'", false),
@@ -626,10 +629,11 @@ fn a_check_lists_everything_and_says_what_may_change() {
         ("key size must be", false),
         ("limit of 512 bytes", false),
     ] {
-        let line = said.lines().find(|line| line.contains(text));
+        let mut lines = said.lines();
+        let line = lines.find(|line| line.contains(text));
         let line = line.unwrap_or_else(|| panic!("{text}: {said}"));
         assert!(line.starts_with("==> "), "{line}");
-        assert_eq!(line.ends_with(MAY_CHANGE), may_change, "{line}");
+        assert_eq!(lines.next() == Some(MAY_CHANGE), may_change, "{line}");
     }
     // A syslog that is missing is no more than a warning, as a start works without it.
     let (valid, said) = check(

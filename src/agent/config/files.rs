@@ -145,7 +145,9 @@ fn unreadable(path: &Path, error: &io::Error) -> StartError {
         // Whoever has a strict umask has written a file that only root can read.
         Some(_) if is_refused && path.is_file() => {
             let word = regular_file::shell_word(path);
-            format!("; run: chmod a+r {word} (keys belong into secrets.json, which stays secret)")
+            format!(
+                "; keys belong in secrets.json, which stays secret. For this file, run: chmod a+r {word}"
+            )
         }
         _ if is_refused => "; let the agent's user read it".to_owned(),
         _ => String::new(),

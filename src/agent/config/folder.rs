@@ -41,7 +41,8 @@ fn name_of(path: &Path) -> &[u8] {
 fn belongs_to_a_tool(path: &Path) -> bool {
     match name_of(path) {
         b"lost+found" | b".git" | b".gitignore" | b".gitattributes" => true,
-        [b'.', b'.', ..] | [b'.', .., b'.', b's', b'w', _] => true,
+        [b'.', b'.', ..] => path.is_dir(),
+        [b'.', .., b'.', b's', b'w', _] => true,
         [b'.', ..] => path.metadata().is_ok_and(|metadata| metadata.len() == 0),
         _ => false,
     }
@@ -64,12 +65,14 @@ impl<'a> Uses<'a> {
     }
 
     fn include(&self, path: &Path) -> bool {
-        // A keyring is beside its snapshot, and has its name with another ending.
+        // Beside a snapshot lie its keyring, and the copy that Serf's agent writes to compact it.
+        let is_beside = |ending| ending == "keyring" || ending == "compact";
+        let is_beside = path.extension().is_some_and(is_beside);
         let snapshot = path.with_extension("");
         let is_meant = |settings: &&Settings| {
             settings.mentions(&path.to_string_lossy())
                 || settings.owner_of(path).is_some()
-                || settings.owner_of(&snapshot) == Some("snapshot_path")
+                || is_beside && settings.owner_of(&snapshot) == Some("snapshot_path")
         };
         self.settings.iter().any(is_meant)
             || path.canonicalize().is_ok_and(|it| self.read.contains(&it))
