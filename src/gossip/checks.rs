@@ -304,6 +304,12 @@ impl Checks {
         false
     }
 
+    /// Handles that this node has stood still: ends the checks whose answer would begin a push/pull.
+    pub(super) fn handle_pause(&mut self) {
+        self.checks
+            .retain(|check| check.question != Question::KnowsMore);
+    }
+
     /// Ends all checks, because this node leaves.
     pub(super) fn stop(&mut self) {
         self.stopped = true;

@@ -355,7 +355,9 @@ impl Gossip {
     /// the address may have another owner by now, whose cluster would merge with this one.
     fn discard_answers_after_pause(&mut self, lag: Duration) {
         if lag >= PAUSE_INTERVALS * self.cx.timing.probe_interval {
-            self.probes.cancel(&mut self.cx);
+            self.probes.handle_pause(&mut self.cx);
+            self.checks.handle_pause();
+            self.push_pulls.handle_pause();
             self.joins.cancel_of_gone(&mut self.cx, &self.members);
             self.reconnect.handle_pause(self.cx.now);
             self.perform();

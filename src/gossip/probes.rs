@@ -229,6 +229,14 @@ impl Probes {
         }
     }
 
+    /// Handles that this node has stood still: no ack that is awaited shows any more who has an address.
+    pub(super) fn handle_pause(&mut self, cx: &mut Context) {
+        self.cancel(cx);
+        for relay in self.relays.values_mut() {
+            relay.target = None;
+        }
+    }
+
     /// Answers the ping with this number of a node, which may be a member.
     pub(super) fn handle_ping(
         &mut self,

@@ -218,6 +218,11 @@ impl PushPulls {
         (self.due, self.cut_off) = (true, true);
     }
 
+    /// Handles that this node has stood still. A ping may be from long ago, so only the answer to a new probe begins a push/pull.
+    pub(super) const fn handle_pause(&mut self) {
+        self.cut_off = false;
+    }
+
     /// Handles another sign of life of a member than an answer to a probe.
     pub(super) fn handle_sign(&mut self, cx: &mut Context, name: &str, at: SocketAddr) {
         if self.cut_off {

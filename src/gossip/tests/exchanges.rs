@@ -482,6 +482,55 @@ fn states_are_compared_with_who_answers() {
     assert!(partners.len() >= 4 && partners.iter().all(|to| *to == addr(2)));
 }
 
+/// The address may have another owner by now. One of Serf's agents would merge this node's state.
+#[test]
+fn a_sign_of_life_that_waited_during_a_pause_begins_no_push_pull() {
+    let ping_of_n2 = Ping {
+        source_node: "n2".into(),
+        source_addr: Some(addr(2).ip()),
+        source_port: 7946,
+        ..Ping::default()
+    };
+    let pinged_after_silence = |scene: &mut Scene, pause: Duration| {
+        scene.gossip.push_pulls.handle_silence();
+        scene.now += pause;
+        scene.hear(&ping("me", ping_of_n2.clone()));
+    };
+    let answer_to_a_check = |scene: &mut Scene, pause: Duration| {
+        scene.hear(&Message::Claim(alive("n2", 2, 9_000)));
+        scene.wait(Duration::ZERO);
+        scene.now += pause;
+    };
+    let answer_to_a_probe = |scene: &mut Scene, pause: Duration| {
+        scene.gossip.push_pulls.compare_soon();
+        while scene.gossip.counters().probes == 0 {
+            scene.wait(Duration::from_millis(1));
+        }
+        scene.now += pause;
+    };
+    let signs: [&dyn Fn(&mut Scene, Duration); 3] = [
+        &pinged_after_silence,
+        &answer_to_a_check,
+        &answer_to_a_probe,
+    ];
+    let push_pulls = signs.map(|sign| {
+        [0, 5].map(|seconds| {
+            let mut scene = Scene::among(1);
+            sign(&mut scene, Duration::from_secs(seconds));
+            let mut commands = scene.commands();
+            for command in &commands {
+                if let NetworkCommand::SendPacket { payload, .. } = command {
+                    scene.answer_pings(payload);
+                }
+            }
+            commands.extend(scene.commands());
+            let connects = |command: &&_| matches!(command, NetworkCommand::Connect { .. });
+            commands.iter().filter(connects).count()
+        })
+    });
+    assert_eq!(push_pulls, [[1, 0]; 3]);
+}
+
 #[test]
 fn states_are_compared_once_the_members_have_settled() {
     let mut scene = Scene::new();
