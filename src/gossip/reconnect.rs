@@ -94,7 +94,7 @@ struct Gone {
     asked: Option<Instant>,
     /// Whether it was asked before. It has not answered, or it would be back.
     silent: bool,
-    /// Identifies the acks of its pings.
+    /// Identifies the acks of its pings, as long as they are awaited.
     sequence: Option<u32>,
     /// How often a stranger has answered in its place.
     rests: u32,
@@ -400,6 +400,7 @@ impl Reconnect {
             && !rests
             && let Some(gone) = self.gone.get_mut(name)
         {
+            gone.sequence.take_if(|old| !self.pinged.contains_key(old));
             // Random, so that only the pinged node can answer.
             let sequence = *gone.sequence.get_or_insert_with(|| cx.unguessable());
             self.pinged.insert(sequence, name.clone());
@@ -494,11 +495,7 @@ impl Reconnect {
     /// Handles that this node has stood still, and that the joins of nodes that are gone were cancelled: they are asked anew, and what
     /// they have answered so far is void.
     pub(super) fn handle_pause(&mut self, now: Instant) {
-        for (_, name) in self.pinged.drain() {
-            if let Some(gone) = self.gone.get_mut(&name) {
-                gone.sequence = None;
-            }
-        }
+        self.pinged = HashMap::new();
         self.peeks.values_mut().for_each(|at| *at = None);
         self.joins
             .retain(|wanted| matches!(wanted, Wanted::Seed(_)));

@@ -508,7 +508,8 @@ fn a_sign_of_life_that_waited_during_a_pause_begins_no_push_pull() {
         }
         scene.now += pause;
     };
-    let signs: [&dyn Fn(&mut Scene, Duration); 3] = [
+    type Sign<'a> = &'a dyn Fn(&mut Scene, Duration);
+    let signs: [Sign<'_>; 3] = [
         &pinged_after_silence,
         &answer_to_a_check,
         &answer_to_a_probe,
