@@ -60,8 +60,12 @@ fn five_nodes_agree_on_tags_failures_and_who_left() {
     // A force-leave reaches every node, and so does a prune.
     nodes[1].client.force_leave("n4", false).unwrap();
     wait_for_status(&mut nodes, "n4", Some(MemberStatus::Left));
-    nodes[0].client.force_leave("n3", true).unwrap();
-    wait_for_status(&mut nodes, "n3", None);
+    // Serf's agents spend some of their few transmissions on the dead, and no push/pull tells of a prune. So it may need repeating.
+    wait_until("n3 is pruned", &mut nodes, |nodes| {
+        nodes[0].client.force_leave("n3", true).unwrap();
+        let mut nodes = nodes.iter_mut();
+        nodes.all(|node| !node.members().contains_key("n3"))
+    });
     nodes[1].client.force_leave("n4", true).unwrap();
     wait_for_status(&mut nodes, "n4", None);
     let mut leaver = nodes.remove(1);
