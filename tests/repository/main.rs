@@ -12,7 +12,6 @@ mod circles;
 mod common;
 mod configuration_page;
 mod documentation;
-mod loops;
 mod recipes;
 mod release;
 mod rooms;

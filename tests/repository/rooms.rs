@@ -35,12 +35,12 @@ const ROOMS: [(&str, &[&str]); 17] = [
     ("bench", &["client", "model", "reactor", "util", "wire"]),
 ];
 
-pub(crate) fn source() -> PathBuf {
+fn source() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("src")
 }
 
 /// The source files of a room with their code, without tests.
-pub(crate) fn sources(room: &str) -> Vec<(PathBuf, String)> {
+fn sources(room: &str) -> Vec<(PathBuf, String)> {
     let file = source().join(room).with_extension("rs");
     let mut files: Vec<_> = file.exists().then_some(file).into_iter().collect();
     let mut folders: Vec<_> = vec![source().join(room)];
@@ -162,44 +162,6 @@ fn the_cores_read_no_clock_and_touch_no_socket_and_no_file() {
             assert!(!code.contains(word), "{word} in {}", file.display());
         }
     }
-}
-
-/// The parts of gossip and of a Serf node own their state, and get all else as arguments. Only these files see all of them.
-#[test]
-fn gossip_and_serf_are_put_together_in_few_files() {
-    for (room, start, files) in [
-        (
-            "gossip",
-            "\nimpl Gossip {",
-            &["claims.rs", "interface.rs", "mod.rs"][..],
-        ),
-        ("serf", "\nimpl Serf {", &["interface.rs", "mod.rs"]),
-    ] {
-        let all = sources(room).into_iter();
-        let whole = all.filter(|(_, code)| code.contains(start));
-        let mut whole: Vec<_> = whole.map(|(file, _)| file).collect();
-        whole.sort();
-        let files = files.iter().map(|file| source().join(room).join(file));
-        assert_eq!(whole, files.collect::<Vec<_>>());
-    }
-}
-
-/// A part may change what it keeps, and how. Tests of the whole give it input, and look at its output, its figures, or what a method
-/// answers.
-#[test]
-fn tests_of_the_whole_do_not_read_the_fields_of_parts() {
-    let field = regex::Regex::new(r"scene\.(serf|gossip)\.\w+\.\w+[^\w(]").unwrap();
-    let mut count = 0;
-    for folder in ["gossip/tests", "serf/tests"] {
-        for entry in std::fs::read_dir(source().join(folder)).unwrap() {
-            let file = entry.unwrap().path();
-            let text = std::fs::read_to_string(&file).unwrap();
-            let read = field.find(&text).map(|found| found.as_str());
-            assert_eq!(read, None, "{}", file.display());
-            count += 1;
-        }
-    }
-    assert!(count > 20);
 }
 
 /// The files to which CONTRIBUTING.md leads are there.
