@@ -57,7 +57,7 @@ pub struct GossipConfig {
 
 impl GossipConfig {
     /// Checks this node, and every value that can be wrong by itself.
-    pub(super) fn check(&self, node: &NodeInfo) -> Result<(), InvalidField> {
+    pub(crate) fn check(&self, node: &NodeInfo) -> Result<(), InvalidField> {
         check_name("node.name", &node.name, NAME_BYTES_MAX)?;
         check_address("node.addr", node.socket_addr())?;
         check_within("node.meta", node.meta().len(), 0..=META_BYTES_MAX)?;
@@ -93,27 +93,27 @@ pub trait MergeDelegate: fmt::Debug + Send + Sync {
 /// hashicorp/memberlist, `config.go` (`IPAllowed`), `state.go` (`aliveNode`), `net.go` (`mergeRemoteState`);
 /// hashicorp/serf, `serf/merge_delegate.go`.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Admission {
+pub(crate) struct Admission {
     /// All networks are allowed if there is none.
-    pub(super) allowed_cidrs: Vec<Cidr>,
-    pub(super) merge_delegate: Option<Arc<dyn MergeDelegate>>,
+    pub(crate) allowed_cidrs: Vec<Cidr>,
+    pub(crate) merge_delegate: Option<Arc<dyn MergeDelegate>>,
 }
 
 impl Admission {
     /// Checks that an address is in an allowed network. The error is for people.
-    pub(super) fn check_ip(&self, ip: IpAddr) -> Result<(), String> {
+    pub(crate) fn check_ip(&self, ip: IpAddr) -> Result<(), String> {
         check_allowed(&self.allowed_cidrs, ip)
     }
 
     /// Asks the embedder about a node.
-    pub(super) fn check_node(&self, node: &NodeInfo) -> Result<(), String> {
+    pub(crate) fn check_node(&self, node: &NodeInfo) -> Result<(), String> {
         let delegate = self.merge_delegate.as_ref();
         delegate.map_or(Ok(()), |delegate| delegate.notify_merge(node))
     }
 }
 
 /// Checks that an address is in one of the networks, if there are any.
-pub(super) fn check_allowed(cidrs: &[Cidr], ip: IpAddr) -> Result<(), String> {
+pub(crate) fn check_allowed(cidrs: &[Cidr], ip: IpAddr) -> Result<(), String> {
     if cidrs.is_empty() || cidrs.iter().any(|cidr| cidr.contains(ip)) {
         return Ok(());
     }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::node_table::NodeId;
+use super::membership::table::NodeId;
 use crate::model::{InvalidField, StreamId, check_within};
 use crate::util::timer_wheel::TimerWheel;
 
@@ -13,7 +13,7 @@ use crate::util::timer_wheel::TimerWheel;
 const TIME_MIN: Duration = Duration::from_millis(1);
 const TIME_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// From so many nodes on, it matters what each tells all others when they start together.
-pub(super) const MANY: usize = 64;
+pub(crate) const MANY: usize = 64;
 /// Highest multiplier, and most nodes that a gossip round or an indirect probe goes to.
 const FACTOR_MAX: u32 = 1000;
 
@@ -112,7 +112,7 @@ impl Timing {
     };
 
     /// Checks that a node can work with these values.
-    pub(super) fn check(&self) -> Result<(), InvalidField> {
+    pub(crate) fn check(&self) -> Result<(), InvalidField> {
         for (field, time) in [
             ("timing.probe_interval", self.probe_interval),
             ("timing.probe_timeout", self.probe_timeout),
@@ -195,11 +195,11 @@ pub fn log10_ceil(nodes: usize) -> u32 {
 }
 
 /// The timers of a node.
-pub(super) type Timers = TimerWheel<Timer>;
+pub(crate) type Timers = TimerWheel<Timer>;
 
 /// The purpose of a timer.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Timer {
+pub(crate) enum Timer {
     /// Begin the next probe.
     Probe,
     /// Start indirect probes.

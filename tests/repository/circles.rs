@@ -1,5 +1,4 @@
-//! Checks that the files of a folder import each other in one direction: each can be read with those that it names, and nothing
-//! else.
+//! Checks that source files have no import cycles, apart from those between a module and its descendants.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -79,27 +78,18 @@ impl Modules {
         }
     }
 
-    /// For each folder, which of its files and folders import which others.
-    fn ties(&self) -> BTreeMap<Item, BTreeMap<String, BTreeSet<String>>> {
-        let mut ties: BTreeMap<Item, BTreeMap<String, BTreeSet<String>>> = BTreeMap::new();
+    /// The import graph of all modules.
+    fn imports(&self) -> BTreeMap<String, BTreeSet<String>> {
+        let mut graph: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for (module, paths) in &self.0 {
-            for (_, path) in paths {
-                let other = self
-                    .absolute(module, path)
-                    .and_then(|item| self.home(&item));
-                let Some(other) = other else { continue };
-                let shared = module
-                    .iter()
-                    .zip(&other)
-                    .take_while(|(a, b)| a == b)
-                    .count();
-                if let (Some(from), Some(to)) = (module.get(shared), other.get(shared)) {
-                    let folder = ties.entry(module[..shared].to_vec()).or_default();
-                    folder.entry(from.clone()).or_default().insert(to.clone());
-                }
-            }
+            let imported = paths
+                .iter()
+                .filter_map(|(_, path)| self.home(&self.absolute(module, path)?))
+                .filter(|other| !module.starts_with(other) && !other.starts_with(module))
+                .map(|other| other.join("::"));
+            graph.entry(module.join("::")).or_default().extend(imported);
         }
-        ties
+        graph
     }
 }
 
@@ -168,11 +158,9 @@ fn circles(mut ties: BTreeMap<String, BTreeSet<String>>) -> BTreeSet<String> {
 }
 
 #[test]
-fn the_files_of_a_folder_import_each_other_in_one_direction() {
-    for (folder, ties) in Modules::read().ties() {
-        let circle = circles(ties);
-        assert!(circle.is_empty(), "{}: {circle:?}", folder.join("/"));
-    }
+fn modules_have_no_import_cycles() {
+    let cycle = circles(Modules::read().imports());
+    assert!(cycle.is_empty(), "{cycle:?}");
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use jiff::ZonedDateTime;
 use serde::Serialize;
 
-use crate::gossip::journal::{Answer, HardProbe, Note, Tcp};
+use crate::gossip::diagnostics::journal::{Answer, HardProbe, Note, Tcp};
 use crate::serf::why::facts::SAME_TIME;
 use crate::serf::why::words::{NAMES_MAX, list};
 use crate::serf::why::{Account, Remark};

@@ -10,7 +10,7 @@ use super::evidence::{Event, evidence, time};
 use crate::agent::config::format_duration;
 use crate::cli::output::some_names;
 use crate::cli::texts::fill;
-use crate::gossip::journal::Note;
+use crate::gossip::diagnostics::journal::Note;
 use crate::model::{Member, MemberStatus};
 use crate::serf::why::Account;
 use crate::serf::why::causes::{Verdict, judge};
@@ -252,7 +252,7 @@ mod tests {
     use std::net::{IpAddr, Ipv4Addr};
 
     use super::*;
-    use crate::gossip::journal::{Answer, HardProbe, Tcp};
+    use crate::gossip::diagnostics::journal::{Answer, HardProbe, Tcp};
     use crate::serf::why::Remark;
 
     fn ago(seconds: u32, note: Note) -> Remark {

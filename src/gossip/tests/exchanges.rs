@@ -4,11 +4,11 @@ use std::collections::HashSet;
 
 use super::*;
 use crate::gossip::action::{Exchange, Purpose};
+use crate::gossip::anti_entropy::merge::{NEWS_PER_TURN, PUSH_PULLS_MAX};
+use crate::gossip::anti_entropy::push_pull::WRITTEN_BYTES_MAX;
 use crate::gossip::codec::message::{Claim, NodeState, PushPullHeader};
 use crate::gossip::codec::stream::{StreamEnd, StreamMessage, StreamReader, encode_push_pull};
-use crate::gossip::merging::{NEWS_PER_TURN, PUSH_PULLS_MAX};
-use crate::gossip::push_pulls::WRITTEN_BYTES_MAX;
-use crate::gossip::streams::{ACCEPTED_MAX, HELD_BYTES_MAX};
+use crate::gossip::transport::streams::{ACCEPTED_MAX, HELD_BYTES_MAX};
 use crate::model::StreamId;
 use crate::util::work::{Clock, late};
 

@@ -7,7 +7,7 @@ use super::states::{own_incarnation, refutation, state};
 use super::*;
 use crate::gossip::codec::message::{Claim, NodeState};
 use crate::gossip::codec::stream::StreamEnd;
-use crate::gossip::members::{REACH, ROOM};
+use crate::gossip::membership::state::{REACH, ROOM};
 use crate::model::StreamId;
 
 const MAX: u32 = u32::MAX;

@@ -18,11 +18,11 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::{CryptoRng, SeedableRng};
 
-use crate::gossip::broadcast::BroadcastOptions;
 use crate::gossip::codec::envelope::{Envelope, EnvelopeConfig};
 use crate::gossip::codec::message::{Ack, Claim, Message, Ping, Versions};
 use crate::gossip::codec::packet::PacketScratch;
-use crate::gossip::node_table::NodeTable;
+use crate::gossip::dissemination::queue::BroadcastOptions;
+use crate::gossip::membership::table::NodeTable;
 use crate::gossip::timing::Timing;
 use crate::gossip::*;
 use crate::model::{NetworkCommand, NetworkEvent, NodeInfo, StreamId};

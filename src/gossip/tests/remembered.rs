@@ -2,7 +2,7 @@
 
 use super::probes::next_probe;
 use super::*;
-use crate::gossip::journal::{Answer, Note, Tcp};
+use crate::gossip::diagnostics::journal::{Answer, Note, Tcp};
 
 /// The answers to the probes of a node, and how far TCP came.
 fn remembered(scene: &Scene, at: SocketAddr) -> Vec<(Answer, Tcp)> {

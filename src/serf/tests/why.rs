@@ -1,7 +1,7 @@
 //! Tests of what a node remembers of its members' troubles, and of the answer to `serfling why`.
 
 use super::*;
-use crate::gossip::journal::{Note, Tcp};
+use crate::gossip::diagnostics::journal::{Note, Tcp};
 use crate::serf::why::causes::{Verdict, judge};
 use crate::serf::why::{Account, PING_QUERY, Run, question};
 

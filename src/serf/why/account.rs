@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::gossip::journal::{NOTES_PER_MEMBER, Note};
+use crate::gossip::diagnostics::journal::{NOTES_PER_MEMBER, Note};
 use crate::model::MemberStatus;
 use crate::serf::snapshot::LastRun;
 use crate::util::msgpack;

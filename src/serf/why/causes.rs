@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use super::Account;
 use super::facts::Fact::{self, *};
 use super::facts::Facts;
-use crate::gossip::journal::Note;
+use crate::gossip::diagnostics::journal::Note;
 use crate::serf::snapshot::LastRun;
 
 /// Why a member is or was in trouble.

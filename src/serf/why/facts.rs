@@ -8,7 +8,7 @@ mod packets;
 use std::net::IpAddr;
 
 use super::{Account, Remark};
-use crate::gossip::journal::{Answer, Note};
+use crate::gossip::diagnostics::journal::{Answer, Note};
 use crate::model::MemberStatus;
 use crate::serf::snapshot::LastRun;
 

@@ -31,7 +31,7 @@ use self::causes::{Verdict, judge};
 use super::context::{Action, Context};
 use super::member_list::{Cause, MemberList};
 use super::message::QueryResponseMessage;
-use crate::gossip::journal::{Entry, Note, TOGETHER};
+use crate::gossip::diagnostics::journal::{Entry, Note, TOGETHER};
 use crate::model::{Member, MemberEventKind, MemberStatus, NodeName, QueryId};
 use crate::util::lossless;
 

@@ -12,7 +12,7 @@ use super::{
     MESSAGE_BYTES_MAX, MessageType, NAME_BYTES_MAX, WireError, addr, begin, bytes, fields, name,
     read_addr, write_addr, wrong_length,
 };
-use crate::gossip::journal::Tcp;
+use crate::gossip::diagnostics::journal::Tcp;
 use crate::model::VersionRange;
 use crate::util::lossless;
 use crate::util::msgpack::RawWriter;

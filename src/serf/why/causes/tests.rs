@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::gossip::journal::{Answer, HardProbe, Tcp};
+use crate::gossip::diagnostics::journal::{Answer, HardProbe, Tcp};
 use crate::model::MemberStatus;
 use crate::serf::why::{Remark, Run};
 

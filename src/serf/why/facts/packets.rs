@@ -1,7 +1,7 @@
 //! How connections to a member ended, and how packets fared.
 
 use super::{Fact, Facts, SAME_ATTEMPT, SAME_TIME, SEVERAL, is_life, is_silence};
-use crate::gossip::journal::{Answer, HardProbe, LARGE_BYTES, Note, Tcp};
+use crate::gossip::diagnostics::journal::{Answer, HardProbe, LARGE_BYTES, Note, Tcp};
 use crate::serf::why::{Account, Remark};
 
 /// The same as [`SEVERAL`] for the probes of all members, of which each member gets one in every interval.

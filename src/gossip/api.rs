@@ -1,0 +1,371 @@
+//! What the layer above asks of [`Gossip`], and what it may know.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use zeroize::Zeroizing;
+
+use super::Gossip;
+use super::action::{Exchange, Purpose};
+use super::codec::keyring::Keyring;
+use super::codec::message::Message;
+use super::diagnostics::journal::{Journal, Note};
+use super::diagnostics::refusals::Refusals;
+use super::dissemination::queue::{BroadcastOptions, Queue};
+use super::event::GossipEvent;
+use super::failure_detector::paths::Packets;
+use super::join::JoinFor;
+use super::join::proofs;
+use super::timing::Timing;
+use super::transport::reliable::LargeError;
+use crate::model::{GossipFigures, Histogram, NodeInfo, NodeName};
+
+/// What gossip holds now. An idle node has a few timers and nothing else.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GossipGauges {
+    /// Known nodes, this one included.
+    pub nodes: usize,
+    /// Timers.
+    pub timers: usize,
+    /// Open streams, incoming and outgoing.
+    pub streams: usize,
+    /// Pings on behalf of other nodes (indirect probes) that have no ack yet.
+    pub relays: usize,
+    /// Push/pulls that are being merged.
+    pub merges: usize,
+    /// Joins in progress.
+    pub joins: usize,
+    /// Addresses of these joins that are being tried.
+    pub join_attempts: usize,
+    /// Broadcasts in all queues.
+    pub broadcasts: usize,
+    /// Bytes held for streams and push/pulls.
+    pub held_bytes: usize,
+}
+
+/// What the delegate asks for.
+impl Gossip {
+    /// Broadcasts a user message.
+    pub fn broadcast(
+        &mut self,
+        now: Instant,
+        queue: Queue,
+        message: &[u8],
+        options: BroadcastOptions,
+    ) {
+        self.cx.now = now;
+        if self.cx.is_large(message) {
+            return self.broadcast_large(message, &options);
+        }
+        let cx = &mut self.cx;
+        let sparingly = self.push_pulls.is_catching_up();
+        self.dissemination
+            .broadcast(cx, &self.members, queue, message, options, sparingly);
+    }
+
+    /// Broadcasts a user message that is too long for a packet: one of this node's own, which is urgent, to each active
+    /// node, and any other to a few.
+    fn broadcast_large(&mut self, message: &[u8], options: &BroadcastOptions) {
+        let count = if options.urgent {
+            usize::MAX
+        } else {
+            self.cx.timing.gossip_nodes
+        };
+        let picked = self.members.pick_active(&mut self.cx.rng, count);
+        let picked = picked.into_iter().filter_map(|id| self.members.get(id));
+        let targets: Vec<_> = picked.map(|node| node.info.socket_addr()).collect();
+        self.streamed_messages.send(&mut self.cx, message, &targets);
+        if let Some(token) = options.token {
+            self.cx.emit(GossipEvent::BroadcastDone(token));
+        }
+        self.perform();
+    }
+
+    /// Whether this node can broadcast another urgent message without dropping one that was never sent.
+    pub fn has_room(&self, queue: Queue) -> bool {
+        self.dissemination.has_room(&self.members, queue)
+    }
+
+    /// Checks whether a user message can be broadcast now.
+    ///
+    /// # Errors [`LargeError`].
+    pub fn check_room(&self, message: &[u8]) -> Result<(), LargeError> {
+        let targets = self.members.peers_active;
+        self.streamed_messages
+            .check_room(&self.cx, message, targets)
+    }
+
+    /// Sends a user message to a node of this name and address: in a packet if it fits and may arrive, over a stream if
+    /// it does not fit or may get lost. Only members get streams, because any machine can ask for an answer to any address.
+    pub fn send_user(&mut self, now: Instant, to: SocketAddr, name: &str, message: &[u8]) {
+        self.cx.now = now;
+        let is_large = self.cx.is_large(message);
+        let needs_stream = is_large || self.paths.packets_to(to) != Packets::Arrive;
+        let streamed = needs_stream
+            && self.members.at(name, to).is_some()
+            && self.streamed_messages.send(&mut self.cx, message, &[to]);
+        if !is_large || !streamed {
+            let message = Zeroizing::new(Message::User(message).to_bytes());
+            self.cx.send_alone(to, &message);
+        }
+        self.perform();
+    }
+
+    /// Joins a cluster through the nodes at these addresses. Returns the number of the join. A [`GossipEvent::Joined`]
+    /// with this number follows, unless [`Self::cancel_join`] is called before.
+    pub fn join(&mut self, now: Instant, whose: JoinFor, addresses: &[String]) -> u64 {
+        self.cx.now = now;
+        let (cx, members) = (&mut self.cx, &self.members);
+        let join = self.joins.start(cx, members, whose, None, addresses);
+        self.perform();
+        join
+    }
+
+    /// Cancels a join and its attempts. No event follows.
+    pub fn cancel_join(&mut self, now: Instant, join: u64) {
+        self.cx.now = now;
+        self.joins.cancel(&mut self.cx, &self.members, join);
+        self.perform();
+    }
+
+    /// Looks for a node that is gone until it is back or [forgotten](Self::forget_gone). One that has `left` is only
+    /// remembered. `answered` tells whether it is real; without a value, the members are asked.
+    pub fn note_gone(
+        &mut self,
+        now: Instant,
+        name: NodeName,
+        addr: SocketAddr,
+        left: bool,
+        answered: Option<bool>,
+    ) {
+        self.cx.now = now;
+        let (cx, members) = (&mut self.cx, &self.members);
+        self.reconnect
+            .add_gone(cx, members, (name, addr), left, answered);
+    }
+
+    /// Stops looking for a node that was gone.
+    pub fn forget_gone(&mut self, name: &NodeName) {
+        self.reconnect.forget(name);
+    }
+
+    /// Handles that a member is back at an address. If it has moved, others may have moved as well: they are looked for at
+    /// its old address too.
+    pub fn note_returned(&mut self, now: Instant, name: &NodeName, at: SocketAddr) {
+        self.reconnect.handle_returned(now, name, at);
+    }
+
+    /// Stops looking for others and doubting them, because this node leaves.
+    pub fn stop_looking(&mut self) {
+        self.checks.stop();
+        self.reconnect.stop();
+    }
+
+    /// Asks a node from `at` on whether it lives, whatever others say. [`GossipEvent::Verified`] follows if it does.
+    pub fn verify(&mut self, at: Instant, name: &str) {
+        if let Some(id) = self.members.set_unanswered(name) {
+            self.checks.doubt(&mut self.cx, &self.members, at, id);
+        }
+    }
+
+    /// Checks whether the node at this address really has this node's name, from `at` on. If it does,
+    /// [`GossipEvent::Outranked`] follows, and otherwise [`GossipEvent::Unrivalled`].
+    pub fn challenge(&mut self, at: Instant, rival: SocketAddr) {
+        self.checks
+            .challenge(&mut self.cx, &self.members, at, rival);
+    }
+
+    /// Marks a node as verified: it has answered this one.
+    pub(crate) fn set_answered(&mut self, name: &str) {
+        if let Some(name) = self.members.set_answered(name) {
+            self.cx.emit(GossipEvent::Verified(name));
+        }
+    }
+
+    /// Remembers something about a node.
+    pub(crate) fn remember(&mut self, now: Instant, name: &str, note: Note) {
+        self.cx.now = now;
+        self.cx.note(&self.members, name, note);
+    }
+
+    /// Replaces the encryption keys. Its first key encrypts everything sent from now on.
+    pub fn set_keyring(&mut self, keyring: Keyring) {
+        self.cx.envelope.set_keyring(keyring);
+    }
+
+    /// Has the node of this name and address prove that it speaks now, because the delegate doubts that it sent a message.
+    /// [`GossipEvent::Proved`] with this number follows.
+    pub fn prove(&mut self, now: Instant, name: &str, at: SocketAddr, number: u32) {
+        self.cx.now = now;
+        proofs::prove_message(&mut self.cx, &self.members, (name, at), number);
+        self.perform();
+    }
+
+    /// Has a member prove that it speaks now, and compares states with it then.
+    pub(crate) fn compare_proven(&mut self, now: Instant, name: &str) {
+        self.cx.now = now;
+        let (cx, members) = (&mut self.cx, &self.members);
+        if let Some(node) = members.living(name) {
+            let exchange = Exchange::Periodic(node.info.name.clone());
+            let purpose = proofs::prove_first(cx, members, Purpose::Exchange(exchange));
+            cx.open(node.info.socket_addr(), purpose);
+        }
+        self.perform();
+    }
+
+    /// Whether another node has wanted a proof, and got what this one says of itself.
+    pub(crate) const fn has_told_presence(&self) -> bool {
+        self.streams.has_told_presence
+    }
+
+    /// Sets what this node says of itself to those that want a proof that it speaks now.
+    pub fn set_presence(&mut self, presence: &[u8]) {
+        presence.clone_into(&mut self.streams.presence);
+    }
+
+    /// Sets the payload of this node's acks.
+    pub fn set_ack_payload(&mut self, payload: Vec<u8>) {
+        self.probes.set_ack_payload(payload);
+    }
+
+    /// An unguessable number that never repeats after this node's memory was set back. Only the receiver of
+    /// a ping with it can answer.
+    pub fn unguessable(&mut self) -> u32 {
+        self.cx.unguessable()
+    }
+}
+
+/// What it knows.
+impl Gossip {
+    /// The address that this node advertises.
+    pub fn advertise(&self) -> SocketAddr {
+        self.members.advertise
+    }
+
+    /// Number of active nodes, this one included.
+    pub const fn present(&self) -> usize {
+        self.members.peers_active + 1
+    }
+
+    /// Number of nodes that never answered this one, including those that are gone.
+    pub const fn unverified(&self) -> usize {
+        self.members.nodes.unverified()
+    }
+
+    /// Whether a node has ever answered this one.
+    pub fn has_answered(&self, name: &str) -> bool {
+        self.members.has_answered(name)
+    }
+
+    /// The node of this name, if it is alive according to others.
+    pub fn living(&self, name: &str) -> Option<Arc<NodeInfo>> {
+        let node = self.members.living(name)?;
+        Some(Arc::clone(&node.info))
+    }
+
+    /// The nodes that this one looks for.
+    pub fn gone(&self) -> impl Iterator<Item = &NodeName> {
+        self.reconnect.gone()
+    }
+
+    /// Where this node looks for one of this name, if it does.
+    pub fn sought_at(&self, name: &str) -> Option<SocketAddr> {
+        self.reconnect.sought_at(name)
+    }
+
+    /// The nodes that are suspected now, each with the names of those that suspect it.
+    pub fn suspects(&self) -> impl Iterator<Item = (&str, &[Box<str>])> {
+        self.suspicions.iter().filter_map(|(id, from)| {
+            let node = self.members.get(id)?;
+            Some((&*node.info.name, from))
+        })
+    }
+
+    /// Describes each path from this node that is half broken, for people.
+    pub fn broken_paths(&self) -> impl Iterator<Item = String> + '_ {
+        self.paths.describe()
+    }
+
+    /// What this node remembers of its members' troubles.
+    pub(crate) const fn journal(&self) -> &Journal {
+        &self.cx.journal
+    }
+
+    /// Since when nobody answers this node, and whether pings arrive meanwhile.
+    pub(crate) fn silence(&self, now: Instant) -> Option<(Instant, bool)> {
+        let patience = self.cx.timing.probe_timeout;
+        self.probes.silence(now, patience)
+    }
+
+    /// Whether packets reach this address only through other nodes.
+    pub(crate) fn needs_detour(&self, addr: SocketAddr) -> bool {
+        self.paths.needs_detour(addr)
+    }
+
+    /// Whether packets from this address arrive, if packets to it get lost.
+    pub(crate) fn hears(&self, addr: SocketAddr) -> Option<bool> {
+        self.paths.hears(addr)
+    }
+
+    /// The encryption keys; `None` if the cluster is not encrypted.
+    pub fn keyring(&self) -> Option<&Keyring> {
+        self.cx.envelope.keyring()
+    }
+
+    /// Lifeguard's health score: 0 if this node is healthy, at most 7.
+    pub const fn health_score(&self) -> u32 {
+        self.cx.awareness.score
+    }
+
+    /// Intervals, timeouts and multipliers.
+    pub const fn timing(&self) -> &Timing {
+        &self.cx.timing
+    }
+
+    /// Counters since the start. Gauges are zero.
+    pub const fn counters(&self) -> &GossipFigures {
+        &self.cx.counters
+    }
+
+    /// Round trips of probes that were answered directly.
+    pub const fn probe_round_trips(&self) -> &Histogram {
+        self.probes.round_trips()
+    }
+
+    /// Addresses whose packets and streams were refused, with the reasons.
+    pub const fn refusals(&self) -> &Refusals {
+        &self.cx.refusals
+    }
+
+    /// Number of broadcasts in a queue.
+    pub fn queued(&self, queue: Queue) -> usize {
+        self.dissemination.queued(queue)
+    }
+
+    /// Bytes held for streams, and for push/pulls that are being merged.
+    pub fn held_bytes(&self) -> usize {
+        self.streams.held() + self.push_pulls.held()
+    }
+
+    /// Bytes written to streams that are still open.
+    pub fn written_bytes(&self) -> usize {
+        self.streams.written()
+    }
+
+    /// Returns the current gauges.
+    pub fn gauges(&self) -> GossipGauges {
+        GossipGauges {
+            nodes: self.members.nodes.len(),
+            timers: self.cx.timers.len(),
+            streams: self.streams.len(),
+            relays: self.probes.relays(),
+            merges: self.push_pulls.merges.len(),
+            joins: self.joins.len(),
+            join_attempts: self.joins.running(),
+            broadcasts: self.dissemination.len(),
+            held_bytes: self.held_bytes(),
+        }
+    }
+}

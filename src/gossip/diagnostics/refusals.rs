@@ -1,0 +1,156 @@
+//! Counts refused packets and streams by sender address and reason.
+//!
+//! Any machine can send packets from forged addresses, so only a few pairs are kept. A new one replaces the one with the
+//! lowest count, whose count is added to the remainder. Frequent ones therefore stay visible.
+
+use std::net::{IpAddr, SocketAddr};
+
+use crate::gossip::codec::stream::StreamError;
+
+/// Most pairs of address and reason that are counted separately.
+const ENTRIES_MAX: usize = 32;
+
+/// What was refused: a packet or a message in one, or a stream.
+pub(crate) const PACKET: &str = "packet";
+pub(crate) const STREAM: &str = "stream";
+
+/// Why it was refused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reason {
+    /// Its sender is in no allowed network, or takes this node for one of another cluster.
+    NotAllowed,
+    /// Its label is another cluster's.
+    Label,
+    /// Its encryption does not match: it has none, a key that this node lacks, or this node has no keys.
+    Decrypt,
+    /// It was corrupted in transit.
+    Checksum,
+    /// It can't be decoded.
+    Malformed,
+    /// It exceeds a size limit.
+    TooLarge,
+    /// Too many at once.
+    TooMany,
+    /// It timed out or ended early.
+    Unfinished,
+}
+
+impl Reason {
+    /// Name for logs and `stats`.
+    const fn as_str(self) -> &'static str {
+        match self {
+            Self::NotAllowed => "not_allowed",
+            Self::Label => "label",
+            Self::Decrypt => "decrypt",
+            Self::Checksum => "checksum",
+            Self::Malformed => "malformed",
+            Self::TooLarge => "too_large",
+            Self::TooMany => "too_many",
+            Self::Unfinished => "unfinished",
+        }
+    }
+
+    /// Why a stream with this error was refused.
+    pub(crate) const fn of(error: &StreamError) -> Self {
+        match error {
+            StreamError::Label(_) => Self::Label,
+            StreamError::Encrypted | StreamError::NotEncrypted | StreamError::Decrypt(_) => {
+                Self::Decrypt
+            }
+            StreamError::TooLarge(_) | StreamError::TooManyNodes(_) => Self::TooLarge,
+            StreamError::Truncated => Self::Unfinished,
+            StreamError::Decompress(_) | StreamError::Frame(_) | StreamError::Message(_) => {
+                Self::Malformed
+            }
+        }
+    }
+}
+
+/// The sender, `packet` or `stream`, and the reason.
+type Refused = (IpAddr, &'static str, &'static str);
+
+/// Counts of refused packets and streams.
+#[derive(Debug, Default)]
+pub struct Refusals {
+    entries: Vec<(Refused, u64)>,
+    others: u64,
+}
+
+impl Refusals {
+    /// Counts a refused packet or stream.
+    pub(crate) fn add(&mut self, from: SocketAddr, transport: &'static str, reason: Reason) {
+        let what = (from.ip().to_canonical(), transport, reason.as_str());
+        let known = self.entries.iter_mut().find(|(known, _)| *known == what);
+        if let Some((_, count)) = known {
+            *count += 1;
+            return;
+        }
+        let entries = self.entries.iter().enumerate();
+        if self.entries.len() >= ENTRIES_MAX
+            && let Some((at, _)) = entries.min_by_key(|(_, (_, count))| *count)
+        {
+            self.others += self.entries.swap_remove(at).1;
+        }
+        self.entries.push((what, 1));
+    }
+
+    /// Visits all counts in no particular order. The last one, without a source, is the remainder.
+    pub fn visit(&self, mut visit: impl FnMut(Option<Refused>, u64)) {
+        for (what, count) in &self.entries {
+            visit(Some(*what), *count);
+        }
+        if self.others > 0 {
+            visit(None, self.others);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shown(refusals: &Refusals) -> Vec<(String, u64)> {
+        let mut shown = Vec::new();
+        refusals.visit(|what, count| {
+            let name = what.map_or_else(String::new, |(source, transport, reason)| {
+                format!("{source} {transport} {reason}")
+            });
+            shown.push((name, count));
+        });
+        shown
+    }
+
+    #[test]
+    fn sources_and_reasons_are_told_apart() {
+        let mut refusals = Refusals::default();
+        let [a, b] = [1, 2].map(|last| SocketAddr::from(([10, 0, 0, last], 7946)));
+        refusals.add(a, PACKET, Reason::Decrypt);
+        refusals.add(a, PACKET, Reason::Decrypt);
+        refusals.add(a, STREAM, Reason::Decrypt);
+        refusals.add(b, PACKET, Reason::Label);
+        let expected = [
+            ("10.0.0.1 packet decrypt", 2),
+            ("10.0.0.1 stream decrypt", 1),
+            ("10.0.0.2 packet label", 1),
+        ];
+        assert_eq!(
+            shown(&refusals),
+            expected.map(|(name, count)| (name.to_owned(), count))
+        );
+    }
+
+    #[test]
+    fn invented_sources_do_not_hide_the_one_that_sends_most() {
+        let mut refusals = Refusals::default();
+        let loud = SocketAddr::from(([10, 0, 0, 1], 7946));
+        for number in 0..10_000u32 {
+            refusals.add(loud, PACKET, Reason::Decrypt);
+            let invented = SocketAddr::from((number.to_be_bytes(), 7946));
+            refusals.add(invented, PACKET, Reason::Malformed);
+        }
+        let shown = shown(&refusals);
+        assert_eq!(shown.len(), ENTRIES_MAX + 1);
+        assert!(shown.contains(&("10.0.0.1 packet decrypt".to_owned(), 10_000)));
+        assert_eq!(shown.iter().map(|(_, count)| count).sum::<u64>(), 20_000);
+    }
+}

@@ -1,0 +1,398 @@
+//! Joins: resolves the given addresses, dials them, and does a push/pull with each node that answers.
+//!
+//! A join has one attempt per IP address, and a host name can resolve to several. Attempts run concurrently, up to a limit, so
+//! a few addresses that don't answer delay nothing. Source: hashicorp/memberlist, `memberlist.go` (`Join`, `resolveAddr`),
+//! which tries all addresses sequentially.
+//!
+//! No join can block another: clients' joins take turns, and so do this node's own, and each has a share of the attempts.
+//! Each join resolves one name at a time, because a lookup by the system's resolver can't be cancelled. One resolver
+//! thread is always left for this node's own joins.
+
+pub(crate) mod proofs;
+pub(crate) mod reconnect;
+pub(crate) mod strangers;
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use log::debug;
+
+use crate::gossip::action::{Action, Exchange, JoinResult, Purpose, Wanted};
+use crate::gossip::context::Context;
+use crate::gossip::membership::state::Members;
+use crate::gossip::timing::Timer;
+use crate::model::{JoinAddress, NetworkCommand, StreamId};
+use crate::util::timer_wheel::TimerKey;
+
+/// Most attempts of one join at once, and the number that the joins of a pool share. Each has at least one.
+const PER_JOIN_MAX: usize = 16;
+const SHARED: usize = 48;
+/// Most attempts of a pool at once.
+const RUNNING_MAX: usize = 192;
+/// Most concurrent lookups for clients, including abandoned ones, and for this node's own joins.
+const LOOKUPS_MAX: [usize; 2] = [3, 16];
+/// A lookup that has not returned after this time no longer counts towards the limit.
+const LOOKUP_LOST_AFTER: Duration = Duration::from_secs(60);
+
+/// On whose behalf a join runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum JoinFor {
+    /// A client.
+    Client,
+    /// This node or its owner.
+    Node,
+}
+
+struct Join {
+    pool: usize,
+    /// What [`Reconnect`](crate::gossip::join::reconnect::Reconnect) wants, if it began this join, and the addresses that were tried.
+    wanted: Option<(Wanted, Vec<SocketAddr>)>,
+    /// Addresses that were not tried yet. Those that are no names come first.
+    rest: VecDeque<Attempt>,
+    /// Number of running attempts.
+    running: usize,
+    /// Number of its latest attempt. Before the first, that of the next attempt of any join.
+    latest: u64,
+    /// Whether a lookup is running.
+    looks_up: bool,
+    count: usize,
+    /// Errors, with the indices of the given addresses.
+    failures: Vec<(usize, String)>,
+}
+
+struct Attempt {
+    join: u64,
+    /// Index of its address in the join.
+    place: usize,
+    /// The address as given by the caller.
+    text: String,
+    address: JoinAddress,
+    dialled: Option<SocketAddr>,
+    /// The stream to the address that is being tried.
+    stream: Option<StreamId>,
+    /// The IP address to dial. It is unknown before a lookup, and taken when it is dialled.
+    ip: Option<IpAddr>,
+    /// The timeout of the lookup, while it runs.
+    timer: Option<TimerKey>,
+}
+
+impl Attempt {
+    const fn new(
+        join: u64,
+        place: usize,
+        text: String,
+        address: JoinAddress,
+        ip: Option<IpAddr>,
+    ) -> Self {
+        Self {
+            join,
+            place,
+            text,
+            address,
+            dialled: None,
+            stream: None,
+            ip,
+            timer: None,
+        }
+    }
+
+    /// An attempt for another address of the same name.
+    fn beside(&self, ip: IpAddr) -> Self {
+        Self::new(
+            self.join,
+            self.place,
+            self.text.clone(),
+            self.address.clone(),
+            Some(ip),
+        )
+    }
+}
+
+/// The joins in progress.
+#[derive(Default)]
+pub(crate) struct Joins {
+    next_join: u64,
+    next_attempt: u64,
+    joins: BTreeMap<u64, Join>,
+    running: HashMap<u64, Attempt>,
+    /// Attempts that can dial, or end.
+    ready: VecDeque<u64>,
+    /// Lookups that have not returned, with their pools.
+    lookups: HashMap<u64, usize>,
+}
+
+impl Joins {
+    /// Number of joins.
+    pub(crate) fn len(&self) -> usize {
+        self.joins.len()
+    }
+
+    /// Number of running attempts.
+    pub(crate) fn running(&self) -> usize {
+        self.running.len()
+    }
+
+    fn note_failure(&mut self, attempt: u64, error: &str) {
+        let Some(attempt) = self.running.get(&attempt) else {
+            return;
+        };
+        let text = match attempt.dialled {
+            Some(to) => format!("Failed to join {}: {error}", to.ip()),
+            None => format!("Failed to resolve {}: {error}", attempt.text),
+        };
+        debug!("memberlist: {text}");
+        if let Some(join) = self.joins.get_mut(&attempt.join) {
+            join.failures.push((attempt.place, text));
+        }
+    }
+}
+
+impl Joins {
+    /// Starts a join, which [`Reconnect`](crate::gossip::join::reconnect::Reconnect) may have `wanted`. Returns its number.
+    pub(crate) fn start(
+        &mut self,
+        cx: &mut Context,
+        members: &Members,
+        whose: JoinFor,
+        wanted: Option<Wanted>,
+        addresses: &[String],
+    ) -> u64 {
+        let number = self.next_join;
+        self.next_join += 1;
+        let mut rest = Vec::new();
+        let mut failures = Vec::new();
+        for (place, text) in addresses.iter().enumerate() {
+            match JoinAddress::parse(text, members.default_port) {
+                Ok(address) => {
+                    let ips = address.ips();
+                    let attempt = Attempt::new(number, place, text.clone(), address, None);
+                    rest.extend(ips.iter().map(|ip| attempt.beside(*ip)));
+                    rest.extend(ips.is_empty().then_some(attempt));
+                }
+                Err(error) => failures.push((place, error.to_string())),
+            }
+        }
+        rest.sort_by_key(|attempt| attempt.ip.is_none());
+        let join = Join {
+            pool: usize::from(whose == JoinFor::Node),
+            wanted: wanted.map(|wanted| (wanted, Vec::new())),
+            rest: rest.into(),
+            running: 0,
+            latest: self.next_attempt,
+            looks_up: false,
+            count: 0,
+            failures,
+        };
+        self.joins.insert(number, join);
+        self.go_on(cx, members);
+        self.end_if_done(cx, number);
+        number
+    }
+
+    /// Cancels a join and its attempts. It has no result.
+    pub(crate) fn cancel(&mut self, cx: &mut Context, members: &Members, join: u64) {
+        let is_its = |_: &u64, attempt: &mut Attempt| attempt.join == join;
+        let attempts: Vec<_> = self.running.extract_if(is_its).collect();
+        for (number, attempt) in attempts {
+            if let Some(timer) = attempt.timer {
+                cx.timers.cancel(timer);
+                let lost = cx.now + LOOKUP_LOST_AFTER;
+                cx.timers.insert(lost, Timer::Resolve(number));
+            }
+            if let Some(stream) = attempt.stream {
+                cx.act(Action::Abandon(stream));
+            }
+        }
+        self.joins.remove(&join);
+        self.go_on(cx, members);
+    }
+
+    /// Cancels the joins of nodes that are gone.
+    pub(crate) fn cancel_of_gone(&mut self, cx: &mut Context, members: &Members) {
+        let is_of_gone = |join: &Join| matches!(join.wanted, Some((Wanted::Gone(_), _)));
+        let joins = self.joins.iter().filter(|(_, join)| is_of_gone(join));
+        for join in Vec::from_iter(joins.map(|(number, _)| *number)) {
+            self.cancel(cx, members, join);
+        }
+    }
+
+    /// Whether attempts are ready that had to wait for the next turn.
+    pub(crate) fn has_work(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
+    /// Starts attempts while there is room, and goes on with those that are ready, within the share of the turn. Each takes a look at
+    /// all joins.
+    pub(crate) fn go_on(&mut self, cx: &mut Context, members: &Members) {
+        let mut share = cx.share();
+        loop {
+            (0..LOOKUPS_MAX.len()).for_each(|pool| self.start_attempts(cx, pool));
+            let Some(attempt) = self.ready.pop_front() else {
+                return;
+            };
+            self.dial(cx, members, attempt);
+            if share.is_over() {
+                return;
+            }
+        }
+    }
+
+    /// Starts attempts of a pool while there is room. Its joins take turns: the one that has waited longest is next.
+    fn start_attempts(&mut self, cx: &mut Context, pool: usize) {
+        let joins = self.joins.values().filter(|join| join.pool == pool);
+        let (count, mut running) = joins.fold((0, 0), |(count, running), join| {
+            (count + 1, running + join.running)
+        });
+        let share = (SHARED / count.max(1)).clamp(1, PER_JOIN_MAX);
+        while running < RUNNING_MAX {
+            let lookups = self.lookups.values().filter(|of| **of == pool);
+            let may_look_up = lookups.count() < LOOKUPS_MAX[pool];
+            let can_start = |join: &&mut Join| {
+                let next = join.rest.front();
+                // An IP address needs no lookup.
+                let is_ready = |next: &Attempt| next.ip.is_some() || may_look_up && !join.looks_up;
+                join.pool == pool && join.running < share && next.is_some_and(is_ready)
+            };
+            let joins = self.joins.values_mut().filter(can_start);
+            let Some(join) = joins.min_by_key(|join| join.latest) else {
+                return;
+            };
+            let Some(mut attempt) = join.rest.pop_front() else {
+                return;
+            };
+            let looks_up = attempt.ip.is_none();
+            let request = self.next_attempt;
+            self.next_attempt += 1;
+            running += 1;
+            join.running += 1;
+            join.latest = request;
+            join.looks_up |= looks_up;
+            if looks_up {
+                self.lookups.insert(request, pool);
+                let until = cx.now + cx.timing.stream_timeout;
+                attempt.timer = Some(cx.timers.insert(until, Timer::Resolve(request)));
+                let host = attempt.address.host.clone();
+                cx.command(NetworkCommand::Resolve { request, host });
+            } else {
+                self.ready.push_back(request);
+            }
+            self.running.insert(request, attempt);
+        }
+    }
+
+    /// Handles the result of a lookup. `None` means that it takes too long: the result may still come.
+    pub(crate) fn handle_resolved(
+        &mut self,
+        cx: &mut Context,
+        members: &Members,
+        number: u64,
+        result: Option<Result<Vec<IpAddr>, String>>,
+    ) {
+        let attempt = self.running.get_mut(&number);
+        let attempt = attempt.and_then(|attempt| Some((attempt.timer.take()?, attempt)));
+        if result.is_some() || attempt.is_none() {
+            self.lookups.remove(&number);
+        } else {
+            let lost = cx.now + LOOKUP_LOST_AFTER;
+            cx.timers.insert(lost, Timer::Resolve(number));
+        }
+        if let Some((timer, attempt)) = attempt {
+            cx.timers.cancel(timer);
+            let join = attempt.join;
+            let mut others = Vec::new();
+            match result.unwrap_or_else(|| Err("i/o timeout".to_owned())) {
+                Ok(addresses) => {
+                    let mut addresses = addresses.into_iter();
+                    attempt.ip = addresses.next();
+                    others.extend(addresses.map(|ip| attempt.beside(ip)));
+                }
+                Err(error) => self.note_failure(number, &error),
+            }
+            if let Some(join) = self.joins.get_mut(&join) {
+                join.looks_up = false;
+                for other in others.into_iter().rev() {
+                    join.rest.push_front(other);
+                }
+            }
+            self.ready.push_back(number);
+        }
+        self.go_on(cx, members);
+    }
+
+    /// Dials the address of an attempt, or ends it if that is done.
+    fn dial(&mut self, cx: &mut Context, members: &Members, number: u64) {
+        let Some(attempt) = self.running.get_mut(&number) else {
+            return;
+        };
+        let join = self.joins.get_mut(&attempt.join);
+        attempt.stream = None;
+        let Some(ip) = attempt.ip.take() else {
+            let ended = attempt.join;
+            self.running.remove(&number);
+            if let Some(join) = join {
+                join.running -= 1;
+            }
+            return self.end_if_done(cx, ended);
+        };
+        let to = SocketAddr::new(ip, attempt.address.port);
+        attempt.dialled = Some(to);
+        if let Some((_, tried)) = join.and_then(|join| join.wanted.as_mut()) {
+            tried.push(to);
+            if members.lives_at(to) {
+                return self.ready.push_back(number);
+            }
+        }
+        if let Err(error) = members.admission.check_ip(to.ip()) {
+            self.note_failure(number, &error);
+            return self.ready.push_back(number);
+        }
+        debug!("memberlist: Initiating push/pull sync with:  {to}");
+        attempt.stream = Some(cx.open(to, Purpose::Exchange(Exchange::Join(number))));
+    }
+
+    /// Handles that the node that is being tried has proved that it speaks now: its push/pull begins on this stream.
+    pub(crate) fn handle_proved(&mut self, number: u64, stream: StreamId) {
+        if let Some(attempt) = self.running.get_mut(&number) {
+            attempt.stream = Some(stream);
+        }
+    }
+
+    /// Handles the end of a push/pull for a join.
+    pub(crate) fn handle_dialled(
+        &mut self,
+        cx: &mut Context,
+        members: &Members,
+        number: u64,
+        result: Result<(), &str>,
+    ) {
+        let attempt = self.running.get(&number);
+        match result {
+            Ok(()) => {
+                let join = attempt.and_then(|attempt| self.joins.get_mut(&attempt.join));
+                join.into_iter().for_each(|join| join.count += 1);
+            }
+            Err(error) => self.note_failure(number, error),
+        }
+        self.ready.push_back(number);
+        self.go_on(cx, members);
+    }
+
+    fn end_if_done(&mut self, cx: &mut Context, number: u64) {
+        let is_done = |join: &Join| join.running == 0 && join.rest.is_empty();
+        if !self.joins.get(&number).is_some_and(is_done) {
+            return;
+        }
+        let Some(mut join) = self.joins.remove(&number) else {
+            return;
+        };
+        join.failures.sort_by_key(|(place, _)| *place);
+        let failures = join.failures.into_iter().map(|(_, text)| text);
+        cx.act(Action::EndJoin(JoinResult {
+            join: number,
+            wanted: join.wanted,
+            count: join.count,
+            failures: failures.collect(),
+        }));
+    }
+}

@@ -1,0 +1,549 @@
+//! Claims about nodes: applies them to the membership table, and tells the parts what has changed. This is the one place from which a
+//! member's change reaches them.
+//!
+//! If a claim's incarnation is too far from the known one, this node does a push/pull with the node that the claim is
+//! about.
+
+use std::borrow::Cow;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use log::{debug, info, warn};
+
+use crate::gossip::action::{Exchange, Peek};
+use crate::gossip::anti_entropy::merge::{Merge, Merged, Step, Stop};
+use crate::gossip::codec::message::{Claim, Message, NodeState};
+use crate::gossip::codec::packet::COMPOUND_ENTRY_BYTES;
+use crate::gossip::diagnostics::journal::{Note, Tcp};
+use crate::gossip::dissemination::queue::{BroadcastOptions, BroadcastToken, Queue};
+use crate::gossip::membership::state::{Change, Trust};
+use crate::gossip::membership::table::{LOCAL, Node, NodeId};
+use crate::gossip::timing::Timer;
+use crate::gossip::{Gossip, GossipEvent};
+use crate::model::{NodeInfo, NodeName};
+
+/// Others need this many probe timeouts to find out that a node has moved.
+const PROBE_TIMEOUTS_TO_MOVE: u32 = 6;
+
+/// Whether to rebroadcast a claim that changed something.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Rebroadcast {
+    /// Other nodes may not know it yet.
+    Yes,
+    /// All nodes that this one could send to know it already.
+    No,
+}
+
+/// What others say.
+impl Gossip {
+    /// Handles a claim about a node.
+    pub(crate) fn handle_claim(
+        &mut self,
+        claim: &Claim<'_>,
+        trust: Trust,
+        rebroadcast: Rebroadcast,
+    ) {
+        if trust == Trust::Hearsay
+            && let Some(mute_at) = self.reconnect.mute_at(&claim.node)
+            && self
+                .checks
+                .check_return(&mut self.cx, &self.members, claim, mute_at)
+        {
+            return;
+        }
+        // What was heard of a known node may be waiting to be sent, and is replaced.
+        let rebroadcasts =
+            rebroadcast == Rebroadcast::Yes || self.members.nodes.find(&claim.node).is_some();
+        let now = self.cx.now;
+        let rng = &mut self.cx.rng;
+        match self.members.apply(now, rng, claim, trust) {
+            Change::Nothing => self.refute_again(claim),
+            Change::Invalid => self.cx.counters.malformed += 1,
+            Change::Refused(reason) => {
+                warn!(
+                    "memberlist: ignoring alive message for '{}': {reason}",
+                    claim.node
+                );
+            }
+            Change::Conflict {
+                existing,
+                other,
+                state,
+            } => self.handle_conflict(claim, (existing, other), state),
+            Change::Disbelieved { ask } => {
+                self.cx.counters.disbelieved += 1;
+                warn!(
+                    "memberlist: Ignoring a claim about {} in incarnation {}: it is too far from the known one",
+                    claim.node, claim.incarnation
+                );
+                if let Some(id) = ask {
+                    self.checks.ask_source(&mut self.cx, &self.members, id);
+                }
+            }
+            Change::Refuted => self.refuted(claim),
+            Change::Lives {
+                id,
+                returned,
+                updated,
+                moved_from,
+            } => {
+                self.cx.counters.alive += 1;
+                if self.suspicions.end(&mut self.cx, id) {
+                    self.cx.note(&self.members, &claim.node, Note::Refuted);
+                }
+                if returned && let Some(node) = self.members.nodes.get_mut(id) {
+                    node.since = self.dissemination.handle_newcomer(&self.cx);
+                }
+                if let Some(from) = moved_from {
+                    self.note_moved(&claim.node, id, from);
+                }
+                if rebroadcasts {
+                    let options = BroadcastOptions {
+                        is_join: returned,
+                        ..BroadcastOptions::default()
+                    };
+                    self.broadcast_alive(id, options);
+                }
+                if returned {
+                    self.emit_node(id, GossipEvent::Alive);
+                    self.arm_for_company();
+                } else if updated || moved_from.is_some() {
+                    self.emit_node(id, GossipEvent::Updated);
+                }
+                self.bound_unverified();
+            }
+            Change::Suspected(id) => {
+                self.cx.counters.suspect += 1;
+                self.note_suspected(claim);
+                let nodes = self.members.nodes.len();
+                self.suspicions.start(&mut self.cx, nodes, id, &claim.from);
+                self.pass_on(id, claim);
+            }
+            Change::SuspectedAgain(id) => {
+                if self.suspicions.confirm(&mut self.cx, id, &claim.from) {
+                    self.note_suspected(claim);
+                    self.pass_on(id, claim);
+                }
+            }
+            Change::Gone { id, left } => {
+                self.cx.counters.dead += 1;
+                self.suspicions.end(&mut self.cx, id);
+                if let Some(node) = self.members.get(id) {
+                    self.paths.forget(node.info.socket_addr());
+                    self.streamed_messages.forget(node.info.socket_addr());
+                }
+                self.pass_on(id, claim);
+                self.emit_gone(id, left, self.known_name(&claim.from));
+            }
+            Change::AccusedAgain(id) => self.pass_on(id, claim),
+        }
+    }
+
+    /// Handles that a node of this name is said to be at another address than the known one.
+    fn handle_conflict(
+        &mut self,
+        claim: &Claim<'_>,
+        (existing, other): (SocketAddr, SocketAddr),
+        state: NodeState,
+    ) {
+        let name = &*claim.node;
+        self.checks.check_move(&mut self.cx, &self.members, claim);
+        if state == NodeState::Dead {
+            return;
+        }
+        let both = Note::Claimed(Box::new((existing, other)));
+        self.cx.note(&self.members, name, both);
+        log::error!(
+            "memberlist: Conflicting address for {name}. Mine: {existing} Theirs: {other} Old state: {state:?}"
+        );
+        self.cx.emit(GossipEvent::Conflict {
+            name: name.into(),
+            existing,
+            other,
+        });
+        // A machine with both addresses says itself which one it has chosen.
+        if let Some(id) = self.members.nodes.find(name)
+            && id != LOCAL
+            && state == NodeState::Alive
+        {
+            self.checks.ask_source(&mut self.cx, &self.members, id);
+        }
+    }
+
+    fn note_suspected(&mut self, claim: &Claim<'_>) {
+        let by = Note::Suspected((&*claim.from).into(), claim.tcp);
+        self.cx.note(&self.members, &claim.node, by);
+    }
+
+    fn note_moved(&mut self, name: &str, id: NodeId, from: SocketAddr) {
+        let to = self.members.get(id).map(|node| node.info.socket_addr());
+        let to = to.unwrap_or(from);
+        let moved = Note::Moved(Box::new((from, to)));
+        self.cx.note(&self.members, name, moved);
+        info!("memberlist: Updating address for left or failed node {name} from {from} to {to}");
+        self.paths.forget(from);
+    }
+
+    /// Schedules probes, push/pulls and gossip, because there is another node.
+    fn arm_for_company(&mut self) {
+        if self.members.peers_active == 0 || self.members.left {
+            return;
+        }
+        self.probes.arm(&mut self.cx);
+        self.push_pulls.handle_news(&mut self.cx, &self.members);
+        let sparingly = self.push_pulls.is_catching_up();
+        self.dissemination
+            .plan(&mut self.cx, &self.members, sparingly);
+    }
+
+    /// Removes unverified nodes while there are too many. Most of them are invented, so it is random which ones go.
+    fn bound_unverified(&mut self) {
+        let limits = self.members.unverified_limits;
+        while self.unverified() > limits.count
+            || self.members.nodes.unverified_bytes() > limits.bytes
+        {
+            let unverified = |_, node: &Node| !node.answered;
+            let picked = self.members.nodes.pick(&mut self.cx.rng, 1, unverified);
+            let Some(node) = picked.first().and_then(|id| {
+                self.suspicions.end(&mut self.cx, *id);
+                self.members.forget(*id)
+            }) else {
+                return;
+            };
+            self.paths.forget(node.info.socket_addr());
+            self.cx.counters.unverified_forgotten += 1;
+            let name = node.info.name.clone();
+            debug!(
+                "memberlist: Forgetting {name}, which never answered: there are too many like it"
+            );
+            self.cx.emit(GossipEvent::Forgotten(name));
+        }
+    }
+
+    /// Broadcasts that this node has refuted a claim.
+    fn refuted(&mut self, claim: &Claim<'_>) {
+        self.cx.counters.refuted += 1;
+        if claim.state != NodeState::Alive {
+            self.note_suspected(claim);
+        }
+        let Claim { node, from, .. } = claim;
+        match claim.state {
+            NodeState::Alive => warn!("memberlist: Refuting an alive message for '{node}'"),
+            NodeState::Suspect => {
+                warn!("memberlist: Refuting a suspect message (from: {from})");
+            }
+            NodeState::Dead | NodeState::Left => {
+                warn!("memberlist: Refuting a dead message (from: {from})");
+                // Nodes that are gone hear no news, so there may be some.
+                self.push_pulls.compare_soon();
+            }
+        }
+        // Others may suspect this node because of a problem here.
+        self.cx.awareness.worsen(1);
+        self.broadcast_alive(LOCAL, BroadcastOptions::default());
+    }
+
+    /// Repeats this node's refutation if it was sent often enough, and somebody still accuses this node of what came before. Among
+    /// sites that reach only the one in the middle, most of its transmissions are lost.
+    fn refute_again(&mut self, claim: &Claim<'_>) {
+        let members = &self.members;
+        if claim.state != NodeState::Alive
+            && *claim.node == *members.name
+            && !members.left
+            && !self.dissemination.is_telling_of(&members.name)
+        {
+            self.broadcast_alive(LOCAL, BroadcastOptions::default());
+        }
+    }
+
+    /// Suspects another node.
+    pub(crate) fn suspect(&mut self, name: &str, incarnation: u32, tcp: Tcp) {
+        let me = self.members.name.clone();
+        let suspect = Claim {
+            tcp,
+            ..Claim::suspect(name, incarnation, &me)
+        };
+        self.handle_claim(&suspect, Trust::Hearsay, Rebroadcast::Yes);
+    }
+
+    /// Declares a node dead whose suspicion has ended.
+    pub(crate) fn end_suspicion(&mut self, id: NodeId) {
+        let ended = self.suspicions.handle_timeout(&mut self.cx, id);
+        let (Some(confirmations), Some(node)) = (ended, self.members.get(id)) else {
+            return;
+        };
+        let incarnation = node.incarnation;
+        let name = node.info.name.clone();
+        info!(
+            "memberlist: Marking {name} as failed, suspect timeout reached ({confirmations} peer confirmations)"
+        );
+        let me = self.members.name.clone();
+        let dead = Claim::dead(&name, incarnation, &me);
+        self.handle_claim(&dead, Trust::Hearsay, Rebroadcast::Yes);
+    }
+}
+
+/// The states of other nodes.
+impl Gossip {
+    /// Goes through the next part of a state, or through a few small ones.
+    pub(crate) fn merge_some(&mut self) {
+        let mut held = 0;
+        loop {
+            let merges = &mut self.push_pulls.merges;
+            let Some(merge) = merges.take_next(&self.cx, &mut self.members, &mut held) else {
+                return;
+            };
+            self.merge_part(merge);
+        }
+    }
+
+    fn merge_part(&mut self, mut merge: Merge) {
+        let is_known = merge.is_of_newcomer() && self.push_pulls.is_known_to_one();
+        let rebroadcast = if is_known {
+            Rebroadcast::No
+        } else {
+            Rebroadcast::Yes
+        };
+        let stop = loop {
+            let is_known =
+                |name: &str| self.reconnect.misses(name) || self.members.living(name).is_some();
+            match merge.step(&mut self.cx, &self.members, is_known) {
+                Step::Next => {}
+                Step::Merge {
+                    claim,
+                    own,
+                    answered,
+                } => self.merge_node(claim, own, answered, rebroadcast),
+                Step::Stop(stop) => break stop,
+            }
+        };
+        match stop {
+            Stop::Pause => return self.push_pulls.merges.put_back(merge),
+            Stop::Refused(error) => return self.exchange_failed(merge.give_up(), &error),
+            Stop::End => {}
+        }
+        match self.push_pulls.merges.end(merge) {
+            Some(Merged::Peeked(Exchange::Peek(Peek::Stranger), false, hosts)) => {
+                self.strangers.handle_hosts(self.cx.now, hosts);
+            }
+            Some(Merged::Peeked(Exchange::Peek(peek), is_ours, _)) => {
+                self.end_peek(&peek, Some(is_ours));
+            }
+            Some(Merged::Whole(exchange, state)) => {
+                self.cx.counters.push_pulls += 1;
+                let (cx, members) = (&mut self.cx, &self.members);
+                self.push_pulls
+                    .handle_merged(cx, members, &exchange, state.is_join());
+                let join = state.is_join() || matches!(exchange, Exchange::Join(_));
+                let state = state.into_user_state();
+                let unasked = matches!(exchange, Exchange::Answer(_))
+                    && self.push_pulls.needs_proof(&self.cx);
+                let (asked, from) = match &exchange {
+                    Exchange::Periodic(name) => (Some(name.clone()), None),
+                    Exchange::Answer(from) => (None, Some(*from)),
+                    _ => (None, None),
+                };
+                if !state.is_empty() {
+                    self.cx.emit(GossipEvent::RemoteState {
+                        state,
+                        join,
+                        unasked,
+                        asked,
+                        from,
+                    });
+                }
+                if let Exchange::Join(attempt) = exchange {
+                    let (cx, members) = (&mut self.cx, &self.members);
+                    self.joins.handle_dialled(cx, members, attempt, Ok(()));
+                }
+            }
+            Some(Merged::Peeked(..)) | None => {}
+        }
+    }
+
+    fn merge_node(
+        &mut self,
+        claim: Claim<'_>,
+        own: bool,
+        answered: bool,
+        rebroadcast: Rebroadcast,
+    ) {
+        let me = self.members.name.clone();
+        // It may borrow the name of this node now.
+        let mut claim = claim;
+        let trust = if own { Trust::Own } else { Trust::Hearsay };
+        match claim.state {
+            NodeState::Alive => {}
+            NodeState::Left => claim.from = claim.node.clone(),
+            // A node that others declare dead is only suspected here, so that it can refute.
+            NodeState::Dead | NodeState::Suspect => {
+                (claim.state, claim.from) = (NodeState::Suspect, Cow::Borrowed(&*me));
+            }
+        }
+        self.handle_claim(&claim, trust, rebroadcast);
+        if answered {
+            self.set_answered(&claim.node);
+        }
+    }
+}
+
+/// What this node says of itself.
+impl Gossip {
+    /// Changes this node's meta data and broadcasts them, with `token`. Nothing is broadcast if the node has left,
+    /// because that would bring it back.
+    pub fn set_meta(&mut self, now: Instant, meta: &[u8], token: BroadcastToken) {
+        self.cx.now = now;
+        if self.members.left {
+            return self.cx.emit(GossipEvent::BroadcastDone(token));
+        }
+        let changed = self.members.set_meta(meta);
+        let options = BroadcastOptions {
+            token: Some(token),
+            ..BroadcastOptions::default()
+        };
+        self.broadcast_alive(LOCAL, options);
+        if changed {
+            self.emit_node(LOCAL, GossipEvent::Updated);
+        }
+        self.perform();
+    }
+
+    /// Advertises another address from now on.
+    ///
+    /// Nodes of this crate accept it once this node answers there and no longer at the old one. memberlist accepts
+    /// another address only from a node that has left, so this node leaves the old one a little later and returns.
+    /// Nodes that have accepted the new address ignore that.
+    pub fn set_advertise(&mut self, now: Instant, advertise: SocketAddr) {
+        self.cx.now = now;
+        if self.members.left || advertise == self.members.advertise {
+            return;
+        }
+        self.members.set_advertise(advertise);
+        self.broadcast_alive(LOCAL, BroadcastOptions::default());
+        self.emit_node(LOCAL, GossipEvent::Updated);
+        let accepted = now + self.cx.timing.probe_timeout * PROBE_TIMEOUTS_TO_MOVE;
+        self.cx.timers.insert(accepted, Timer::ClaimFormer);
+        self.perform();
+    }
+
+    /// Claims to be alive at the former address. Nodes of memberlist accept another one only from a node that has left, and they take
+    /// no leave from one that has failed.
+    pub(crate) fn claim_former(&mut self) {
+        if let Some(former) = self.members.former() {
+            let alive = Message::Claim(former).to_bytes();
+            self.queue_membership(LOCAL, alive, BroadcastOptions::default());
+            self.follow_with(Timer::LeaveFormer);
+        }
+    }
+
+    /// Leaves the former address.
+    pub(crate) fn leave_former(&mut self) {
+        if let Some(former) = self.members.former() {
+            self.broadcast_leave(former.incarnation, None);
+            self.follow_with(Timer::ReturnFromFormer);
+        }
+    }
+
+    /// Goes on when the others have heard the last claim: memberlist handles an alive message first if several arrive together.
+    fn follow_with(&mut self, next: Timer) {
+        let heard = self.cx.now + self.cx.timing.gossip_interval * 2;
+        self.cx.timers.insert(heard, next);
+    }
+
+    /// Returns after it has left the former address.
+    pub(crate) fn return_from_former(&mut self) {
+        if !self.members.left {
+            // With a higher incarnation, nodes that know the address pass it on once more.
+            self.members.renew();
+            self.broadcast_alive(LOCAL, BroadcastOptions::default());
+        }
+    }
+
+    /// Leaves the cluster: this node no longer refutes. The leave is broadcast with `token`.
+    pub fn leave(&mut self, now: Instant, token: BroadcastToken) {
+        self.cx.now = now;
+        if self.members.left {
+            return;
+        }
+        self.probes.cancel(&mut self.cx);
+        self.checks.stop();
+        self.reconnect.stop();
+        let incarnation = self.members.leave(now);
+        self.cx.counters.dead += 1;
+        self.broadcast_leave(incarnation, Some(token));
+        self.emit_gone(LOCAL, true, None);
+        self.perform();
+    }
+
+    fn broadcast_leave(&mut self, incarnation: u32, token: Option<BroadcastToken>) {
+        let me = &self.members.name;
+        let leave = Message::Claim(Claim::dead(me, incarnation, me)).to_bytes();
+        // The caller waits for this broadcast, so it goes ahead of a flood of forwarded ones.
+        let options = BroadcastOptions {
+            token,
+            urgent: true,
+            ..BroadcastOptions::default()
+        };
+        self.queue_membership(LOCAL, leave, options);
+    }
+}
+
+/// What the others are told.
+impl Gossip {
+    fn broadcast_alive(&mut self, id: NodeId, options: BroadcastOptions) {
+        if let Some(node) = self.members.get(id) {
+            let message = Message::Claim(node.claim()).to_bytes();
+            self.queue_membership(id, message, options);
+        }
+    }
+
+    /// Rebroadcasts a claim.
+    fn pass_on(&mut self, id: NodeId, claim: &Claim<'_>) {
+        let message = Message::Claim(claim.clone()).to_bytes();
+        self.queue_membership(id, message, BroadcastOptions::default());
+    }
+
+    /// Queues a broadcast about a node.
+    fn queue_membership(&mut self, id: NodeId, message: Vec<u8>, mut options: BroadcastOptions) {
+        let node = self.members.get(id).filter(|node| node.can_be_sent());
+        let Some(node) = node else {
+            return;
+        };
+        if message.len() + COMPOUND_ENTRY_BYTES > self.cx.envelope.packet_room() {
+            // A name of hundreds of bytes: its packets are fragmented, and push/pulls help out.
+            let count = self.cx.timing.gossip_nodes;
+            let some = self.members.pick_active(&mut self.cx.rng, count);
+            let done = options.token.map(GossipEvent::BroadcastDone);
+            done.into_iter().for_each(|done| self.cx.emit(done));
+            return self.send_to_all(&some, &[message]);
+        }
+        options.key = Some(node.info.name.clone());
+        let cx = &mut self.cx;
+        let sparingly = self.push_pulls.is_catching_up();
+        let queue = Queue::Membership;
+        self.dissemination
+            .queue(cx, &self.members, queue, &message, options, sparingly);
+    }
+
+    fn emit_node(&mut self, id: NodeId, event: impl FnOnce(Arc<NodeInfo>) -> GossipEvent) {
+        if let Some(node) = self.members.get(id) {
+            self.cx.emit(event(Arc::clone(&node.info)));
+        }
+    }
+
+    /// The name of a known node, without a new allocation.
+    fn known_name(&self, name: &str) -> Option<NodeName> {
+        Some(self.members.named(name)?.info.name.clone())
+    }
+
+    fn emit_gone(&mut self, id: NodeId, left: bool, from: Option<NodeName>) {
+        if let Some(node) = self.members.get(id) {
+            self.cx.emit(GossipEvent::Gone {
+                name: node.info.name.clone(),
+                left,
+                from,
+            });
+        }
+    }
+}

@@ -1,0 +1,4 @@
+//! TCP streams to other nodes, and the user messages that are sent over them.
+
+pub(crate) mod reliable;
+pub(crate) mod streams;
