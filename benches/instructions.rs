@@ -285,10 +285,7 @@ fn probes() {
                 .expect("a packet");
             // News may follow.
             if let Some(Ok(Message::Ping(ping))) = messages.next().map(Message::decode) {
-                let ack = Message::Ack(Ack {
-                    seq: ping.seq,
-                    payload: b"",
-                });
+                let ack = Message::Ack(Ack::new(ping.seq, b""));
                 let back = Message::Ping(Ping {
                     seq: 1,
                     node: "me".into(),

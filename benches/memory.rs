@@ -101,7 +101,7 @@ fn answer_pings(serf: &mut Serf, now: Instant) {
             && let Ok(Message::Ping(ping)) = Message::decode(&payload)
         {
             let (seq, payload) = (ping.seq, b"");
-            let payload = &Message::Ack(Ack { seq, payload }).to_bytes();
+            let payload = &Message::Ack(Ack::new(seq, payload)).to_bytes();
             serf.handle_network(now, NetworkEvent::Packet { from: to, payload });
         }
     }

@@ -230,10 +230,7 @@ impl Scene {
                 nack: true,
                 ..source
             }),
-            2 => Message::Ack(Ack {
-                seq,
-                payload: choices.of(&[&b""[..], b"\x01\x80", b"\x01"]),
-            }),
+            2 => Message::Ack(Ack::new(seq, choices.of(&[&b""[..], b"\x01\x80", b"\x01"]))),
             _ => Message::Nack(seq),
         };
         self.packet(&message.to_bytes());

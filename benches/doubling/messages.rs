@@ -51,12 +51,9 @@ pub(crate) const ROWS: &[Row] = &[
     ("acks", 1000, |n| {
         let payload = b"";
         each(n, |at| {
-            Message::Ack(Ack {
-                seq: at as u32,
-                payload,
-            })
-            .to_bytes()
-            .to_vec()
+            Message::Ack(Ack::new(at as u32, payload))
+                .to_bytes()
+                .to_vec()
         });
     }),
     ("nacks", 1000, |n| {

@@ -65,10 +65,8 @@ pub(crate) fn probe_bytes() -> usize {
         adjustment: -0.000_123,
         height: 0.000_123,
     };
-    let ack = Message::Ack(Ack {
-        seq: 1000,
-        payload: &encode_payload(&coordinate),
-    });
+    let payload = encode_payload(&coordinate);
+    let ack = Message::Ack(Ack::new(1000, &payload));
     let envelope = Envelope::new(EnvelopeConfig::default());
     let mut bytes = 0;
     for message in [ping.to_bytes(), ack.to_bytes()] {

@@ -6,6 +6,7 @@
 mod cipher;
 pub(crate) mod encryption;
 pub(crate) mod envelope;
+pub(crate) mod extension;
 pub(crate) mod keyring;
 pub(crate) mod message;
 pub(crate) mod packet;

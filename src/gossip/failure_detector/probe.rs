@@ -253,7 +253,7 @@ impl Probes {
             Some(_) => &*self.ack_payload,
             None => &[],
         };
-        let ack = Message::Ack(Ack { seq, payload }).to_bytes();
+        let ack = Message::Ack(Ack::new(seq, payload)).to_bytes();
         let before = cx.counters.bytes_out;
         cx.send(to, member, ack);
         self.note_answered(cx, before, member);
@@ -333,10 +333,7 @@ impl Probes {
             if let Some(target) = relay.target {
                 cx.act(Action::NoteRelayed(target));
             }
-            let answer = Message::Ack(Ack {
-                seq: relay.sequence,
-                payload: &[],
-            });
+            let answer = Message::Ack(Ack::new(relay.sequence, &[]));
             cx.send_alone(relay.to, &answer.to_bytes());
             return true;
         }
@@ -638,7 +635,7 @@ mod tests {
         probes.handle_timeout(&mut cx, &members, &Paths::default(), seq);
         assert!(matches!(cx.actions()[..], [Action::Open(..)]));
         let (from, payload) = (([10, 0, 0, 3], 7946).into(), &[][..]);
-        let ack = Ack { seq, payload };
+        let ack = Ack::new(seq, payload);
         probes.handle_ack(&mut cx, &mut members, from, &ack);
         let actions = cx.actions();
         assert!(matches!(

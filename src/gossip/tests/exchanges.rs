@@ -608,10 +608,7 @@ fn prove(scene: &mut Scene, stream: StreamId, wrong_by: u32) -> StreamId {
     let StreamMessage::Ping { seq, .. } = read(scene, StreamEnd::Opener, &asked) else {
         panic!("no ping");
     };
-    let ack = Message::Ack(Ack {
-        seq: seq.wrapping_add(wrong_by),
-        payload: b"now",
-    });
+    let ack = Message::Ack(Ack::new(seq.wrapping_add(wrong_by), b"now"));
     let sealed = scene
         .envelope
         .seal_stream(StreamEnd::Accepter, ack.to_bytes(), &mut rng());

@@ -171,7 +171,7 @@ impl Scene {
         let messages: Vec<_> = messages.map(<[u8]>::to_vec).collect();
         for message in messages {
             if let Ok(Message::Ping(Ping { seq, .. })) = Message::decode(&message) {
-                let ack = Message::Ack(Ack { seq, payload: b"" }).to_bytes();
+                let ack = Message::Ack(Ack::new(seq, b"")).to_bytes();
                 let mut packets = Vec::new();
                 let sealed = self
                     .envelope

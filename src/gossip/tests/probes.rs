@@ -25,7 +25,7 @@ pub(super) fn next_probe(scene: &mut Scene) -> (SocketAddr, u32) {
 }
 
 fn ack(scene: &mut Scene, seq: u32, payload: &[u8]) {
-    scene.hear(&Message::Ack(Ack { seq, payload }));
+    scene.hear(&Message::Ack(Ack::new(seq, payload)));
 }
 
 fn state(scene: &Scene, last: u8) -> NodeState {
@@ -145,7 +145,7 @@ fn an_answer_over_tcp_is_an_answer() {
         [NetworkCommand::Write { .. }]
     ));
     let payload = &b""[..];
-    let answer = Message::Ack(Ack { seq, payload }).to_bytes();
+    let answer = Message::Ack(Ack::new(seq, payload)).to_bytes();
     let bytes =
         &scene
             .envelope
@@ -259,7 +259,7 @@ fn pings_are_answered_to_where_they_say() {
     ] {
         scene.hear(&ping(node, source));
         let answers: Vec<_> = scene.packets().into_iter().take(1).collect();
-        let expected = to.map(|to| (to, Message::Ack(Ack { seq: 7, payload }).to_bytes()));
+        let expected = to.map(|to| (to, Message::Ack(Ack::new(7, payload)).to_bytes()));
         assert_eq!(answers, Vec::from_iter(expected));
     }
 }
@@ -276,6 +276,7 @@ fn pings_for_others_are_passed_on_and_their_silence_told() {
         source_addr: Some(addr(5).ip()),
         source_port: 7946,
         source_node: "n5".into(),
+        ..Ping::default()
     });
     let own = |scene: &mut Scene| {
         scene.hear(&ask);
@@ -286,7 +287,7 @@ fn pings_for_others_are_passed_on_and_their_silence_told() {
     let seq = own(&mut scene);
     ack(&mut scene, seq, b"ignored");
     let payload = &b""[..];
-    let answer = Message::Ack(Ack { seq: 70, payload }).to_bytes();
+    let answer = Message::Ack(Ack::new(70, payload)).to_bytes();
     assert!(scene.packets().contains(&(addr(5), answer)));
     scene.wait(Duration::from_millis(600));
     assert!(!scene.packets().iter().any(|(to, _)| *to == addr(5)));

@@ -84,7 +84,7 @@ fn answers_that_come_late_or_by_way_of_others_are_remembered() {
         let (target, seq) = next_probe(&mut scene);
         let before = remembered(&scene, target).len();
         scene.wait(Duration::from_millis(after));
-        let payload = &Message::Ack(Ack { seq, payload: b"" }).to_bytes();
+        let payload = &Message::Ack(Ack::new(seq, b"")).to_bytes();
         scene.handle_packet_from(from.unwrap_or(target), payload);
         let last = remembered(&scene, target).into_iter().skip(before).last();
         assert_eq!(last.map(|(answer, _)| answer), answer, "{after} ms");
@@ -100,7 +100,7 @@ fn states_are_compared_with_a_member_that_answers_itself() {
         scene.wait(Duration::from_millis(600));
         scene.dialled();
         scene.gossip.push_pulls.compare_soon();
-        let payload = &Message::Ack(Ack { seq, payload: b"" }).to_bytes();
+        let payload = &Message::Ack(Ack::new(seq, b"")).to_bytes();
         scene.handle_packet_from(from.unwrap_or(target), payload);
         let dialled = scene.dialled();
         assert_eq!(dialled.iter().any(|(_, at)| *at == target), compares);

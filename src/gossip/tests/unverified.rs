@@ -44,7 +44,7 @@ fn live(scene: &mut Scene, time: Duration, answers: impl Fn(SocketAddr) -> bool)
                 && answers(to)
             {
                 let (seq, payload) = (ping.seq, &[][..]);
-                scene.hear(&Message::Ack(Ack { seq, payload }));
+                scene.hear(&Message::Ack(Ack::new(seq, payload)));
             }
         }
     }
@@ -156,7 +156,7 @@ fn an_ack_that_was_not_asked_for_makes_nobody_known() {
     let mut scene = limited(16_384, 1 << 30);
     invent(&mut scene, 0..2000, short);
     for seq in 0..5000 {
-        scene.hear(&Message::Ack(Ack { seq, payload: &[] }));
+        scene.hear(&Message::Ack(Ack::new(seq, &[])));
     }
     scene.wait(Duration::from_millis(100));
     assert!(scene.gossip.unverified() >= 2000);
@@ -219,7 +219,7 @@ fn news_is_sent_to_all_at_once_and_to_invented_nodes_three_times() {
             if let Ok(Message::Ping(Ping { seq, .. })) = Message::decode(&message) {
                 pings += 1;
                 if lives(to) {
-                    scene.hear(&Message::Ack(Ack { seq, payload: b"" }));
+                    scene.hear(&Message::Ack(Ack::new(seq, b"")));
                 }
             }
         }

@@ -24,7 +24,7 @@ fn answer_as_rival(scene: &mut Scene) {
     for _ in 0..100 {
         scene.wait(Duration::from_millis(100));
         for seq in pings(scene, addr(66)) {
-            scene.handle_gossip(&Message::Ack(Ack { seq, payload: &[] }));
+            scene.handle_gossip(&Message::Ack(Ack::new(seq, &[])));
         }
     }
 }
@@ -217,7 +217,7 @@ fn of_two_alone_who_finds_the_other_has_to_go() {
         assert_eq!(asked.len(), 1);
         if answers {
             let (seq, payload) = (asked[0], &[][..]);
-            scene.handle_gossip(&Message::Ack(Ack { seq, payload }));
+            scene.handle_gossip(&Message::Ack(Ack::new(seq, payload)));
         }
         scene.wait(Duration::from_secs(10));
         assert_eq!(is_told_to_go(&mut scene), answers);

@@ -67,7 +67,7 @@ fn answer(scene: &mut Scene, said: Option<&[u8]>) -> usize {
         let Some(StreamMessage::Ping { seq, .. }) = read else {
             panic!("no ping: {read:?}");
         };
-        let ack = Message::Ack(Ack { seq, payload }).to_bytes();
+        let ack = Message::Ack(Ack::new(seq, payload)).to_bytes();
         let mut rng = StdRng::seed_from_u64(7);
         let bytes = scene
             .envelope
@@ -115,7 +115,7 @@ fn events_of_an_unknown_era_wait_until_a_member_knows_it() {
                 for seq in pings(&mut scene, addr(2)) {
                     if lives {
                         let payload = &[];
-                        scene.handle_gossip_from(addr(2), &Message::Ack(Ack { seq, payload }));
+                        scene.handle_gossip_from(addr(2), &Message::Ack(Ack::new(seq, payload)));
                     }
                 }
             }

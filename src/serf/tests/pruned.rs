@@ -25,7 +25,7 @@ fn one_that_answers_is_a_member_at_once() {
     for seq in [asked[0] ^ 2, asked[0]] {
         assert_eq!(scene.status("n2"), None);
         let payload = &[];
-        scene.handle_gossip_from(addr(2), &Message::Ack(Ack { seq, payload }));
+        scene.handle_gossip_from(addr(2), &Message::Ack(Ack::new(seq, payload)));
     }
     assert_eq!(scene.status("n2"), Some(MemberStatus::Alive));
 }
@@ -36,7 +36,7 @@ fn answer(scene: &mut Scene, seconds: u32) {
         scene.wait(Duration::from_millis(100));
         for seq in pings(scene, addr(2)) {
             let payload = &[];
-            scene.handle_gossip_from(addr(2), &Message::Ack(Ack { seq, payload }));
+            scene.handle_gossip_from(addr(2), &Message::Ack(Ack::new(seq, payload)));
         }
     }
 }

@@ -175,10 +175,7 @@ impl Attacker {
             match Message::decode(message) {
                 // An attacker can appear as many members by answering for them.
                 Ok(Message::Ping(ping)) if ping.node == LIAR => {
-                    let ack = Ack {
-                        seq: ping.seq,
-                        payload: &[1; 30],
-                    };
+                    let ack = Ack::new(ping.seq, &[1; 30]);
                     answers.push(Message::Ack(ack).to_bytes());
                 }
                 Ok(Message::User(body)) => {

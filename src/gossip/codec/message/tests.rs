@@ -99,10 +99,7 @@ fn with_any_message(fields: &Fields, check: impl Fn(Message<'_>) -> Result<(), T
             nack: *nack,
             ..source
         }),
-        Message::Ack(Ack {
-            seq: *number,
-            payload: bytes,
-        }),
+        Message::Ack(Ack::new(*number, bytes)),
         Message::Nack(*number),
         Message::Claim(Claim::suspect(node, *number, other)),
         Message::Claim(Claim {

@@ -135,10 +135,7 @@ fn every_message_of_streams_reads() {
         read_accepted(plain(), &ping()).unwrap(),
         StreamMessage::Ping { seq: 77, node } if node == "n1"
     ));
-    let ack = Message::Ack(Ack {
-        seq: 9,
-        payload: b"",
-    });
+    let ack = Message::Ack(Ack::new(9, b""));
     assert!(matches!(
         read_accepted(plain(), &ack.to_bytes()).unwrap(),
         StreamMessage::Ack { seq: 9, .. }

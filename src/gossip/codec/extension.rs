@@ -1,0 +1,110 @@
+//! Protocol extensions: type-length-value (TLV) records that Serf agents ignore.
+//!
+//! All data that serfling adds to a memberlist or Serf message is carried in one byte string under the additional map key `X`.
+//! Go's decoder skips unknown map keys. The byte string is a sequence of records:
+//!
+//! ```text
+//! type (1 byte) | length (1 byte) | value (length bytes)
+//! ```
+//!
+//! Versioning rules, specified with test vectors in `docs/protocol.md`:
+//!
+//! - Receivers skip records of unknown types and ignore trailing bytes in a value, so a value can be extended by appending fields.
+//! - The meaning of a type never changes. An incompatible version is a new type.
+//! - A type may occur several times, which is how lists are encoded.
+//! - A record must be safe to lose: Serf agents drop the key from every message that they encode again.
+
+use serde::{Deserialize, Deserializer};
+
+use crate::util::msgpack::RawWriter;
+use crate::util::msgpack::value::Bytes;
+
+/// The encoded extension records of one message.
+///
+/// The default is a message without the key `X`. That differs from a key without records, which still identifies the author
+/// as a serfling node.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Extensions<'a>(Option<&'a [u8]>);
+
+impl<'a> Extensions<'a> {
+    /// Wraps encoded records. They are parsed on access.
+    pub const fn new(records: &'a [u8]) -> Self {
+        Self(Some(records))
+    }
+
+    /// Whether the message has the key `X`.
+    pub const fn is_present(self) -> bool {
+        self.0.is_some()
+    }
+
+    /// The encoded records.
+    pub fn as_bytes(self) -> &'a [u8] {
+        self.0.unwrap_or_default()
+    }
+
+    /// The value of the first record of this type.
+    pub fn get(self, kind: impl Into<u8>) -> Option<&'a [u8]> {
+        self.get_all(kind).next()
+    }
+
+    /// The values of all records of this type, in order. A truncated record ends the sequence.
+    pub fn get_all(self, kind: impl Into<u8>) -> impl Iterator<Item = &'a [u8]> {
+        let wanted = kind.into();
+        let mut rest = self.as_bytes();
+        let records = std::iter::from_fn(move || {
+            let ([kind, length], tail) = rest.split_first_chunk()?;
+            let (value, tail) = tail.split_at_checked(usize::from(*length))?;
+            rest = tail;
+            Some((*kind, value))
+        });
+        records.filter_map(move |(kind, value)| (kind == wanted).then_some(value))
+    }
+
+    /// The number of map entries that [`write`](Self::write) appends: 0 or 1.
+    pub(crate) fn map_entries(self) -> usize {
+        usize::from(self.is_present())
+    }
+
+    /// Appends the map entry, if there is one. Call it last, since map keys are sorted.
+    pub(crate) fn write(self, writer: &mut RawWriter<'_>) {
+        if let Some(records) = self.0 {
+            writer.word("X").bytes(records);
+        }
+    }
+}
+
+impl<'de: 'a, 'a> Deserialize<'de> for Extensions<'a> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Bytes::deserialize(deserializer).map(|bytes| Self::new(bytes.0))
+    }
+}
+
+/// Appends a record to `records`. A value of more than 255 bytes does not fit, and the record is omitted.
+pub fn push_record(records: &mut Vec<u8>, kind: impl Into<u8>, value: &[u8]) {
+    if let Ok(length) = u8::try_from(value.len()) {
+        records.extend_from_slice(&[kind.into(), length]);
+        records.extend_from_slice(value);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn records_are_found_among_unknown_types() {
+        let mut records = vec![200, 2, 0xaa, 0xbb];
+        push_record(&mut records, 1, b"a");
+        push_record(&mut records, 1, b"");
+        let values: Vec<_> = Extensions::new(&records).get_all(1).collect();
+        assert_eq!(values, [&b"a"[..], b""]);
+        assert_eq!(Extensions::new(&records).get(2), None);
+    }
+
+    #[test]
+    fn truncated_record_keeps_earlier_records() {
+        let extensions = Extensions::new(&[1, 1, 7, 2, 9, 0]);
+        assert_eq!(extensions.get(1), Some(&[7][..]));
+        assert_eq!(extensions.get(2), None);
+    }
+}
