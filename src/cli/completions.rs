@@ -142,7 +142,7 @@ fn offers(line: &[String]) -> Option<Vec<Offer>> {
     let (typed, before) = line.split_last()?;
     let commands = || COMMANDS.iter().map(|it| offer(it.name, it.summary));
     let Some((command, before)) = before.split_first() else {
-        let help = offer("help", "Explain a command, with examples");
+        let help = offer("help", "Show help for a command");
         return Some(commands().chain([help]).collect());
     };
     if command == "help" {

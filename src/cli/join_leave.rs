@@ -3,9 +3,10 @@
 use std::time::{Duration, Instant};
 
 use super::arguments::Arguments;
+use super::hints::for_agent_error;
 use super::output::{Progress, print, print_error, wait_for};
 use super::rpc::LOOK_UP;
-use super::rpc::{connect, hint_for, missing, own_name};
+use super::rpc::{connect, missing, own_name};
 use super::texts::{program, with_hint};
 use super::{Result, fail, wrong};
 use crate::client::Client;
@@ -24,7 +25,8 @@ pub(super) fn join(arguments: &Arguments) -> Result {
     if let Some(error) = joined.error {
         let text = format!("Error joining the cluster: {}", error.trim_end());
         let some = format!("{} of {} answered", joined.count, addresses.len());
-        let hint = hint_for(&error).map_or_else(|| some.clone(), |hint| format!("{some}; {hint}"));
+        let hint =
+            for_agent_error(&error).map_or_else(|| some.clone(), |hint| format!("{some}; {hint}"));
         return fail(with_hint(&text, Some(&hint)));
     }
     let count = joined.count;

@@ -4,8 +4,9 @@ use base64::Engine as _;
 use rand::RngExt;
 
 use super::arguments::Arguments;
+use super::hints::for_agent_error;
 use super::output::{columns, print, print_error, some_names, wait_for};
-use super::rpc::{call_failed, connect, hint_for};
+use super::rpc::{call_failed, connect};
 use super::texts::{fill, with_hint};
 use super::{CliError, Result, fail, wrong};
 use crate::client::Client;
@@ -129,7 +130,7 @@ fn carry_out(client: &mut Client, operation: &KeyOperation) -> Result<KeyReport>
         print_error(&columns(&rows));
     }
     let mut said = report.messages.iter().map(|(_, text)| text.as_str());
-    let hint = hint_for(&error).or_else(|| said.find_map(hint_for));
+    let hint = for_agent_error(&error).or_else(|| said.find_map(for_agent_error));
     fail(with_hint(&format!("\n{failed}: {error}"), hint))
 }
 

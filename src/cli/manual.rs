@@ -61,7 +61,7 @@ fn page(title: &str, command: &CommandSpec) -> String {
             // It has been explained before.
             flag => (key.path, format!("See -{flag}.")),
         });
-        text.push_str(&list("Keys of configuration files", keys));
+        text.push_str(&list("Configuration file options", keys));
     }
     for (title, items) in command.lists() {
         let program = if title == EXAMPLES { "serfling " } else { "" };

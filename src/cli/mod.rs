@@ -14,6 +14,7 @@ mod arguments;
 mod bench;
 mod completions;
 mod events;
+mod hints;
 mod info;
 mod join_leave;
 mod keys;
@@ -158,6 +159,12 @@ const OTHER_WORDS: &[(&[&str], &[&str])] = &[
 #[cfg(feature = "internals")]
 pub fn commands() -> impl Iterator<Item = &'static CommandSpec> {
     COMMANDS.iter()
+}
+
+/// The definition of the binary itself, for tests.
+#[cfg(feature = "internals")]
+pub fn program() -> Option<&'static CommandSpec> {
+    spec::DEFINITIONS.first()
 }
 
 /// Runs the program with the arguments of the process.

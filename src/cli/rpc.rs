@@ -3,23 +3,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
-use std::io;
 use std::ops::ControlFlow;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use rustix::io::Errno;
 use signal_hook::consts::SIGINT;
 
 use super::arguments::Arguments;
-use super::spec::{DEFINITIONS, Items};
 use super::texts::{failed, with_hint};
-use super::{CliError, Result, fail, wrong};
+use super::{CliError, Result, fail, hints, wrong};
 use crate::client::{Client, ClientError, Options, QueryReply};
 use crate::model::QueryRequest;
-use crate::util::address::RpcAddr;
 use crate::util::lossless;
 use crate::util::secret::Secret;
 
@@ -171,60 +167,14 @@ pub(super) fn ask(
 pub(super) fn call_failed(what: &str) -> impl Fn(ClientError) -> CliError {
     move |error| {
         let text = format!("{what}: {error}");
-        CliError::Failed(with_hint(text.trim_end(), hint_of(&error)))
+        CliError::Failed(with_hint(text.trim_end(), hints::for_client_error(&error)))
     }
-}
-
-/// The hint for an error of a call.
-fn hint_of(error: &ClientError) -> Option<&'static str> {
-    let term = match error {
-        ClientError::Agent(text) => return hint_for(text),
-        ClientError::Connect { address, source } => match source.kind() {
-            _ if is_out_of_descriptors(source) => "too many open files",
-            io::ErrorKind::ConnectionRefused => "connection refused",
-            io::ErrorKind::NotFound => "no such file",
-            _ if matches!(address, RpcAddr::Unix(_)) => "at unix:/",
-            io::ErrorKind::TimedOut => "timed out",
-            io::ErrorKind::NetworkUnreachable => "unreachable",
-            io::ErrorKind::HostUnreachable => "no route to host",
-            _ => "can't connect to the agent",
-        },
-        ClientError::Timeout => "timeout while waiting",
-        ClientError::Closed => "the agent ended",
-        ClientError::Io(source) if is_out_of_descriptors(source) => "too many open files",
-        ClientError::Io(_) => "the agent broke",
-        ClientError::Protocol(_) => "something else than rpc",
-        ClientError::Backlog(_) => "wait to be taken",
-    };
-    let mut hints = hints("Connection errors").into_iter();
-    hints
-        .find(|(known, _)| *known == term)
-        .map(|(_, hint)| hint)
-}
-
-fn is_out_of_descriptors(error: &io::Error) -> bool {
-    let errno = error.raw_os_error().map(Errno::from_raw_os_error);
-    matches!(errno, Some(Errno::MFILE | Errno::NFILE))
-}
-
-/// The hint for what an agent says: that of the first known part. The protocol has no other sign of an error than its text.
-pub(super) fn hint_for(text: &str) -> Option<&'static str> {
-    let text = text.to_lowercase();
-    let mut hints = hints("Errors").into_iter();
-    let known = hints.find(|(part, _)| text.contains(part));
-    known.map(|(_, hint)| hint)
-}
-
-/// The known errors of a list with their hints, as the manual has them.
-fn hints(list: &str) -> Items {
-    let lists = DEFINITIONS.first().map(|program| program.lists());
-    let mut lists = lists.into_iter().flatten();
-    let errors = lists.find(|(title, _)| *title == list);
-    errors.map_or_else(Items::new, |(_, errors)| errors)
 }
 
 #[cfg(test)]
 mod tests {
+    use rustix::io::Errno;
+
     use super::*;
 
     #[test]

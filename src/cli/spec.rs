@@ -10,9 +10,9 @@ const WIDTH: usize = 80;
 /// Column in which the texts of flags begin.
 const FLAG_TEXT_AT: usize = 28;
 /// The flags that select the agent, of all commands but [`WITHOUT_AGENT`].
-const RPC_FLAGS: &str = "Which agent
--rpc-addr=ADDRESS | RPC address of the agent, host:port or unix:/path. The default is $SERF_RPC_ADDR or 127.0.0.1:7373
--rpc-auth=KEY | The agent's rpc_auth. Prefer $SERF_RPC_AUTH: other users can see flags";
+const RPC_FLAGS: &str = "Connection flags
+-rpc-addr=ADDRESS | RPC address of the agent: host:port or unix:/path. The default is $SERF_RPC_ADDR or 127.0.0.1:7373
+-rpc-auth=TOKEN | RPC auth token. Prefer $SERF_RPC_AUTH, because command lines are visible to other users";
 /// The flags of a service that most users need. Help shows them first.
 const MOST_USED: [&str; 10] = [
     "config-dir",
@@ -126,18 +126,18 @@ impl CommandSpec {
     }
 
     /// The paragraphs of its explanation.
-    pub(super) fn paragraphs(&self) -> impl Iterator<Item = &'static str> {
+    pub fn paragraphs(&self) -> impl Iterator<Item = &'static str> {
         self.blocks().filter(|block| list_of(block).is_none())
     }
 
     /// Its lists apart from flags, with their titles.
-    pub(super) fn lists(&self) -> impl Iterator<Item = (&'static str, Items)> {
+    pub fn lists(&self) -> impl Iterator<Item = (&'static str, Items)> {
         let lists = self.blocks().filter_map(list_of);
         lists.filter(|list| !is_of_flags(list))
     }
 
     /// Its flags, in the order in which help shows them.
-    pub(super) fn groups(&self) -> Vec<FlagGroup> {
+    pub fn groups(&self) -> Vec<FlagGroup> {
         let keys = if self.is_service() { KEY_GROUPS } else { &[] };
         let of_keys = keys.iter().map(|group| {
             let keys = group.keys.iter().filter(|key| !key.flag.is_empty());
@@ -158,7 +158,7 @@ impl CommandSpec {
             });
             let mut most_used: Vec<_> = flags.collect();
             most_used.sort_by_key(place);
-            groups.insert(0, ("Most used", most_used));
+            groups.insert(0, ("Common flags", most_used));
         }
         groups.retain(|(_, flags)| !flags.is_empty());
         groups
@@ -215,7 +215,7 @@ impl FlagSpec {
     fn of_key(key: &Key) -> Self {
         let help = match meaning(key).split_at_checked(1) {
             Some((first, rest)) if key.default == "true" => {
-                format!("Don't {}{rest}", first.to_lowercase())
+                format!("Do not {}{rest}", first.to_lowercase())
             }
             _ => meaning(key),
         };
@@ -263,7 +263,7 @@ impl FlagSpec {
     /// Its effect, and whether it may be repeated, in full sentences.
     pub fn description(&self) -> String {
         let is_repeated = self.value.ends_with("...");
-        let more = is_repeated.then_some(" May be given several times.");
+        let more = is_repeated.then_some(" Can be specified multiple times.");
         format!("{}.{}", self.help, more.unwrap_or_default())
     }
 
@@ -281,7 +281,7 @@ pub(super) fn overview() -> String {
     for spec in COMMANDS.iter() {
         text.push_str(&format!("\n    {:<14}  {}", spec.name, spec.summary));
     }
-    text.push_str("\n\n`{program} help COMMAND` explains one of them, with examples.");
+    text.push_str("\n\nRun `{program} help COMMAND` for details and examples.");
     fill(&text)
 }
 

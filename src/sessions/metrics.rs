@@ -149,22 +149,29 @@ impl<F: MetricsForm> Metrics<'_, F> {
         // Prometheus has standard names for these.
         match (key, value) {
             ("cpu_millis", StatValue::Count(millis)) => {
-                let (name, help) = ("process_cpu_seconds_total", "Processor time used.");
+                let (name, help) = (
+                    "process_cpu_seconds_total",
+                    "Total user and system CPU time, in seconds.",
+                );
                 self.add(name, MetricKind::Counter, help, MetricValue::Millis(millis));
             }
             ("start_time", StatValue::Count(seconds)) => {
-                let help = "Start of the process, in seconds since 1970.";
+                let help = "Start time of the process since the Unix epoch, in seconds.";
                 let (name, value) = ("process_start_time_seconds", MetricValue::Count(seconds));
                 self.add(name, MetricKind::Gauge, help, value);
             }
             ("descriptor_limit", StatValue::Count(limit)) => {
-                let help = "Descriptors that the process may have.";
+                let help = "Maximum number of open file descriptors.";
                 let value = MetricValue::Count(limit);
                 self.add("process_max_fds", MetricKind::Gauge, help, value);
             }
             ("version", StatValue::Text(version)) => {
                 let name = "serfling_build_info";
-                self.begin(name, MetricKind::Gauge, "The program's version.");
+                self.begin(
+                    name,
+                    MetricKind::Gauge,
+                    "Always 1. The version label contains the serfling version.",
+                );
                 let labels = [("version", version)];
                 self.0.add_sample(name, &labels, MetricValue::Count(1));
             }
@@ -174,7 +181,7 @@ impl<F: MetricsForm> Metrics<'_, F> {
 
     fn add_refusals<C: Cluster>(&mut self, cluster: &C) {
         let name = "serfling_refused_total";
-        let help = "Packets and streams that were refused, by source and reason.";
+        let help = "Gossip packets and connections rejected, by source, transport and reason.";
         self.begin(name, MetricKind::Counter, help);
         cluster.visit_refusals(&mut |source, transport, reason, count| {
             let labels = [
@@ -204,7 +211,7 @@ impl<F: MetricsForm> Metrics<'_, F> {
             }
         });
         let name = "serfling_members";
-        self.begin(name, MetricKind::Gauge, "Members by status.");
+        self.begin(name, MetricKind::Gauge, "Number of members, by status.");
         // No member has the first one.
         for (status, count) in MemberStatus::ALL.into_iter().zip(counts).skip(1) {
             let labels = [("status", status.as_str())];
@@ -219,14 +226,14 @@ impl<F: MetricsForm> Metrics<'_, F> {
 
     fn add_member_series<C: Cluster>(&mut self, cluster: &C, members: &[Member]) {
         let name = "serfling_member_up";
-        let help = "Whether a member answers: 0 if it failed.";
+        let help = "1 if the member is alive or leaving, 0 if it has failed.";
         self.begin(name, MetricKind::Gauge, help);
         for member in members {
             let up = MetricValue::Count((member.status != MemberStatus::Failed).into());
             self.0.add_sample(name, &[("member", &member.name)], up);
         }
         let name = "serfling_member_round_trip_seconds";
-        let help = "Estimated round trip from this node to a member.";
+        let help = "Estimated round-trip time from this node to the member.";
         self.begin(name, MetricKind::Gauge, help);
         let local = cluster.local();
         let here = cluster.coordinate(&local.name);
@@ -282,24 +289,24 @@ impl Sessions {
             });
         }
         cluster.visit_histograms(&mut |name, help, times| page.add_histogram(name, help, times));
-        let help = "How long the commands of event handlers took.";
+        let help = "Run time of event handlers.";
         let name = "serfling_handlers_duration_seconds";
         page.add_histogram(name, help, &self.owner.handler_times);
         self.show_section(cluster, "process", &mut |key, value| {
             page.add_process(key, value)
         });
         page.add_refusals(cluster);
-        let help = "How long turns of the loop took, waiting left out.";
+        let help = "Duration of event loop iterations, excluding time spent waiting for I/O.";
         let name = "serfling_loop_turn_seconds";
         page.add_histogram(name, help, &self.owner.turn_times);
         let longest = self.owner.longest_turn.as_secs_f64();
         let (name, help) = (
             "serfling_loop_longest_turn_seconds",
-            "The longest turn so far.",
+            "Duration of the longest event loop iteration since startup.",
         );
         page.add(name, MetricKind::Gauge, help, MetricValue::Seconds(longest));
         if let Some(bytes) = self.owner.resident_bytes.and_then(|resident| resident()) {
-            let help = "Memory that the process holds.";
+            let help = "Resident memory size, in bytes.";
             let value = MetricValue::Count(bytes as u64);
             let name = "process_resident_memory_bytes";
             page.add(name, MetricKind::Gauge, help, value);

@@ -249,16 +249,16 @@ fn what_cannot_be_meant_is_refused_or_said() {
     for (line, last) in [
         (
             &["leave", "n6"][..],
-            "`leave` takes no argument like \"n6\": it ends the agent that you are connected to. To remove a failed member: `serfling force-leave \
+            "`leave` takes no argument like \"n6\": it stops the agent that you are connected to. To remove a failed member, use `serfling force-leave \
              NODE`",
         ),
         (
             &["tags", "-set=a=b", "c=d"],
-            "`tags` takes no argument like \"c=d\": write -set=KEY=VALUE for each tag",
+            "`tags` takes no argument like \"c=d\": use -set=KEY=VALUE for each tag",
         ),
         (
             &["keys", "-install=AAAAAAAAAAAAAAAAAAAAAA==", "AAAA"],
-            "`keys` takes no argument like \"AAAA\": write each key with its flag, as in -install=KEY",
+            "`keys` takes no argument like \"AAAA\": pass each key with a flag, as in -install=KEY",
         ),
         (
             &["members", "web", "-wait=3"],

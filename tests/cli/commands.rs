@@ -248,8 +248,11 @@ fn bad_command_lines_end_with_the_same_status_and_say_why() {
             "`serfling agent`",
         ),
         (&["join", "127.0.0.1:1"], "its gossip address"),
-        (&["keys", "-list"], "`serfling keygen` prints a key"),
-        (&["keys", "-install=xx!"], "`serfling keygen` prints one"),
+        (&["keys", "-list"], "generate a key with `serfling keygen`"),
+        (
+            &["keys", "-install=xx!"],
+            "generate one with `serfling keygen`",
+        ),
         (&["rtt", "zz"], "`serfling members`"),
     ] {
         let said = run(Kind::Serfling, agent.rpc_port, line).stderr;

@@ -1,8 +1,10 @@
-//! `docs/configuration.md`: the table of configuration keys as a page.
+//! Generates `docs/configuration.md` from the table of options, and checks that the file is current.
 //!
-//! `UPDATE=1 cargo test --test repository configuration_page` writes it anew.
+//! Run `UPDATE=1 cargo test --test repository _page` to regenerate it.
 
 use serfling::agent::config::{KEY_GROUPS, Key, ValueKind};
+
+use crate::reference_pages::{assert_current, markdown};
 
 const INTRODUCTION: &str = "\
 # Configuration
@@ -41,15 +43,8 @@ not read.
 ";
 
 #[test]
-fn the_page_is_up_to_date() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/configuration.md");
-    if std::env::var_os("UPDATE").is_some() {
-        std::fs::write(path, page()).unwrap();
-    }
-    assert!(
-        std::fs::read_to_string(path).unwrap() == page(),
-        "docs/configuration.md is old: run `UPDATE=1 cargo test --test repository configuration_page`"
-    );
+fn configuration_page_is_current() {
+    assert_current("configuration.md", &page());
 }
 
 /// The whole page.
@@ -57,7 +52,7 @@ fn page() -> String {
     let mut text = INTRODUCTION.to_owned();
     for group in KEY_GROUPS {
         text.push_str(&format!(
-            "\n## {}\n\n| key | flag | value | default | meaning | since |\n|---|---|---|---|---|---|\n",
+            "\n## {}\n\n| Option | Flag | Type | Default | Description | Since |\n|---|---|---|---|---|---|\n",
             group.title
         ));
         for key in group.keys {
@@ -77,7 +72,7 @@ fn row(key: &Key) -> String {
         ("", unset) => unset.to_owned(),
         (default, _) => format!("`{default}`"),
     };
-    let (path, meaning) = (key.path, with_names_quoted(key.meaning));
+    let (path, meaning) = (key.path, markdown(key.meaning));
     format!(
         "| `{path}` | {flag} | {} | {default} | {meaning}. | {} |\n",
         value(key),
@@ -85,20 +80,7 @@ fn row(key: &Key) -> String {
     )
 }
 
-/// Keys and variables are the only words with an underscore.
-fn with_names_quoted(text: &str) -> String {
-    let quoted = text.split(' ').map(|word| {
-        let name = word.trim_end_matches([',', '.', ';', ':']);
-        if name.contains('_') {
-            format!("`{name}`{}", &word[name.len()..])
-        } else {
-            word.to_owned()
-        }
-    });
-    quoted.collect::<Vec<_>>().join(" ")
-}
-
-/// What to write in a file.
+/// The type of the value in a configuration file.
 fn value(key: &Key) -> String {
     if key.value.contains('|') {
         return format!("`{}`", key.value.replace('|', "`, `"));

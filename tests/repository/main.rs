@@ -13,5 +13,6 @@ mod common;
 mod configuration_page;
 mod documentation;
 mod recipes;
+mod reference_pages;
 mod release;
 mod rooms;

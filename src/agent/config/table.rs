@@ -156,171 +156,176 @@ macro_rules! settings {
 }
 
 settings! {
-    "The node" {
-        /// Name of this node, unique in its cluster.
-        "node_name" -"node"="NAME" => node_name: String, any bytes, unset "the host's name";
-        /// Listen on this address for gossip, over UDP and TCP.
+    "Node" {
+        /// Name of this node. Must be unique in the cluster.
+        "node_name" -"node"="NAME" => node_name: String, any bytes, unset "the hostname";
+        /// Address to listen on for gossip, over both UDP and TCP.
         "bind" -"bind"="ADDRESS" => bind: AddrParts = "0.0.0.0:7946", by gossip_addr;
-        /// Use this interface's address for gossip, and follow it when it changes.
+        /// Network interface to use for gossip. The agent follows changes of the interface's address.
         "interface" -"iface"="INTERFACE" => interface: Option<String>;
-        /// Address or host name that other nodes use to reach this node, if not the bind address, for example behind NAT. A host
-        /// name is looked up again every minute.
-        "advertise" -"advertise"="ADDRESS" => advertise: Option<AddrParts>, by |text| gossip_addr(text).map(Some), unset "the bound address";
-        /// Set a tag of this node.
+        /// Address or hostname that other nodes use to reach this node, if it differs from the bind address (for example, behind
+        /// NAT). A hostname is resolved again every minute.
+        "advertise" -"advertise"="ADDRESS" => advertise: Option<AddrParts>, by |text| gossip_addr(text).map(Some), unset "the bind address";
+        /// Tag to attach to this node, as a key/value pair.
         "tags" -"tag"="KEY=VALUE..." => tags: Tags, any bytes;
-        /// Save tags that are changed over RPC in this file. Can't be combined with tags.
+        /// File in which to persist tags that are changed at runtime. Cannot be combined with tags.
         "tags_file" -"tags-file"="PATH" => tags_file: Option<PathBuf>;
-        /// Deprecated: use the tag role.
+        /// Deprecated. Set a tag named role instead.
         "role" -"role"="ROLE" => role: Option<String>, any bytes;
-        /// Timing of gossip: lan for one site, wan for the Internet, local for one host.
+        /// Timing profile: lan for a local network, wan for the internet, or local for a single host.
         "profile" -"profile"="lan|wan|local" => profile: String = "lan", by |text| one_of(text, "lan|wan|local");
-        /// Version of Serf's protocol to speak, 2 to 5.
+        /// Serf protocol version to use, from 2 to 5.
         "protocol" -"protocol"="N" => protocol: u8 = "5", by |text| within(text, 2, 5);
-        /// Allow only letters, digits, dashes and dots in this node's name.
+        /// Require this node's name to contain only letters, digits, dashes and dots.
         "validate_node_names" => validate_node_names: bool;
-        /// Keep running if another node has the same name. Otherwise the members vote, and the loser stops.
+        /// Keep running if another node has the same name. By default, the members resolve the conflict by majority vote and the
+        /// losing node shuts down.
         "disable_name_resolution" => disable_name_resolution: bool;
-        /// Don't maintain network coordinates, which rtt needs.
+        /// Disable network coordinates, which the rtt command requires.
         "disable_coordinates" => disable_coordinates: bool;
-        /// Compress gossip.
+        /// Compress gossip messages.
         "enable_compression" -"disable-compression" => enable_compression: bool = "true";
-        /// Has no effect.
+        /// Ignored. Accepted for compatibility with Serf.
         "MsgpackUseNewTimeFormat" => msgpack_use_new_time_format: bool;
     }
     "Joining and leaving" {
-        /// Join this address at the start, and stop if none answers.
+        /// Address of a member to join at startup. The agent exits if none of the addresses can be joined.
         "start_join" -"join"="ADDRESS..." => start_join: Vec<String>;
-        /// Join this address at the start, and retry until one answers.
+        /// Address of a member to join at startup. The agent keeps retrying until one of the addresses can be joined.
         "retry_join" -"retry-join"="ADDRESS..." => retry_join: Vec<String>;
-        /// Time between attempts of retry_join, at least 1s.
+        /// Time to wait between retry_join attempts. The minimum is 1s.
         "retry_interval" -"retry-interval"="DURATION" => retry_interval: Duration = "30s";
-        /// Stop after this many attempts of retry_join.
+        /// Maximum number of retry_join attempts before the agent exits.
         "retry_max_attempts" -"retry-max"="N" => retry_max_attempts: Option<usize>, unset "no limit";
-        /// Deliver past user events after a join.
+        /// Replay past user events when joining at startup.
         "replay_on_join" -"replay" => replay_on_join: bool;
-        /// Save the members in this file, to find the cluster again after a restart.
+        /// File in which to save known members, so that the agent can rejoin the cluster after a restart.
         "snapshot_path" -"snapshot"="PATH" => snapshot_path: Option<PathBuf>;
-        /// Join the members of the snapshot after a restart, even if this node had left.
+        /// Rejoin the members in the snapshot after a restart, even if this node had left the cluster.
         "rejoin_after_leave" -"rejoin" => rejoin_after_leave: bool;
-        /// Leave the cluster on SIGTERM before stopping.
+        /// Leave the cluster gracefully on SIGTERM.
         "leave_on_terminate" => leave_on_terminate: bool;
-        /// Stop at once on SIGINT, without leaving the cluster.
+        /// Exit immediately on SIGINT, without leaving the cluster.
         "skip_leave_on_interrupt" => skip_leave_on_interrupt: bool;
-        /// How long a leave, new tags or a removal may take to reach the cluster; doubled from 10 nodes on, tripled from 100. At least 1s.
+        /// Timeout for broadcasting a leave, a tag update or a forced removal. It is doubled in clusters of 10 or more nodes and
+        /// tripled for 100 or more. The minimum is 1s.
         "broadcast_timeout" -"broadcast-timeout"="DURATION" => broadcast_timeout: Duration = "5s";
-        /// Has no effect: the agent always looks for failed nodes.
+        /// Ignored. The agent reconnects to failed nodes on its own schedule.
         "reconnect_interval" ="DURATION" => reconnect_interval: Duration = "30s";
-        /// Remove failed nodes after this time.
+        /// How long failed nodes stay in the member list.
         "reconnect_timeout" ="DURATION" => reconnect_timeout: Duration = "24h";
-        /// Remove nodes that left after this time.
+        /// How long nodes that have left stay in the member list.
         "tombstone_timeout" ="DURATION" => tombstone_timeout: Duration = "24h";
-        /// Find nodes that have the same value here, by multicast DNS.
+        /// Cluster name for peer discovery over multicast DNS. Agents with the same cluster name join each other automatically.
         "discover" -"discover"="CLUSTER" => discover: Option<String>;
     }
     "Encryption" {
-        /// Encrypt gossip with this key: 16, 24 or 32 bytes in base64. The command keygen prints one. Keys that the cluster changes to
-        /// later are kept in keyring_file; if encrypt_key changes to a key that is new to the node, it replaces them.
+        /// Key for gossip encryption: 16, 24 or 32 bytes, encoded in base64. Use the keygen command to generate one. Keys
+        /// installed later are saved in keyring_file. Changing encrypt_key to a key that the node has not seen before replaces
+        /// the saved keys.
         "encrypt_key" -"encrypt"="KEY" => encrypt_key: Option<keyring::Key>, by encrypt_key;
-        /// Read and save encryption keys in this file, a JSON list. With encrypt_key, the agent creates it, in a form that Serf
-        /// does not read.
-        "keyring_file" -"keyring-file"="PATH" => keyring_file: Option<PathBuf>, unset "snapshot_path with .keyring, if encrypt_key is set";
-        /// Refuse unencrypted gossip, if this node has a key.
+        /// File from which encryption keys are loaded and to which changes are saved, as a JSON array. If encrypt_key is also
+        /// set, the agent creates the file, in a format that Serf cannot read.
+        "keyring_file" -"keyring-file"="PATH" => keyring_file: Option<PathBuf>, unset "snapshot_path plus .keyring, if encrypt_key is set";
+        /// Reject unencrypted gossip when encryption is enabled.
         "encrypt_verify_incoming" => encrypt_verify_incoming: bool = "true", since "0.1.0";
-        /// Encrypt gossip, if this node has a key.
+        /// Encrypt outgoing gossip when encryption is enabled.
         "encrypt_verify_outgoing" => encrypt_verify_outgoing: bool = "true", since "0.1.0";
-        /// Refuse nodes with another label, or none, to keep clusters on one network apart.
+        /// Label that keeps clusters on the same network separate. Traffic with a different label or no label is rejected.
         "gossip_label" -"gossip-label"="LABEL" => gossip_label: Label, by Label::new, since "0.1.0";
-        /// Refuse nodes outside of these networks, such as 10.0.0.0/8.
+        /// Network from which nodes are accepted, such as 10.0.0.0/8. Nodes in other networks are rejected.
         "gossip_allowed_cidrs" -"gossip-allowed-cidr"="CIDR..." => gossip_allowed_cidrs: Vec<Cidr>, unset "all networks", since "0.1.0";
     }
     "Events and queries" {
-        /// Run this command for events. A filter is, for example, member-join, user:deploy or query:load, or several with
-        /// commas.
+        /// Shell command to run when an event occurs. The optional filter is a comma-separated list of event types, such as
+        /// member-join, user:deploy or query:load.
         "event_handlers" -"event-handler"="[FILTER=]COMMAND..." => event_handlers: Vec<EventScript>;
         /// How long a slow handler may delay the next event.
         "handler_patience" -"handler-patience"="DURATION" => handler_patience: Duration = "15s", since "0.1.0";
-        /// End a handler, with all processes that it started, after this time.
+        /// Maximum run time of an event handler. When it expires, the handler and its child processes are killed.
         "handler_timeout" -"handler-timeout"="DURATION" => handler_timeout: Duration, unset "no limit", since "0.1.0";
-        /// Log a handler's standard error instead of adding it to the answer of a query.
+        /// Log a handler's standard error instead of including it in the query response.
         "handler_stdout_only" -"handler-stdout-only" => handler_stdout_only: bool, since "0.1.0";
-        /// End a query as soon as all nodes have answered.
+        /// Complete a query as soon as all nodes have responded, instead of waiting for the timeout.
         "query_early_done" => query_early_done: bool, since "0.1.0";
     }
     "RPC" {
-        /// Listen on this address for commands and other RPC clients: host:port, unix:/path or off.
+        /// Address to listen on for RPC clients, including the CLI: host:port, unix:/path, or off to disable RPC.
         "rpc_addr" -"rpc-addr"="ADDRESS" => rpc_addr: Option<RpcAddr> = "127.0.0.1:7373", by rpc_addr;
-        /// Key that RPC clients must send. The environment variable SERF_RPC_AUTH sets it too. There is no flag, because
-        /// other users can see flags.
-        "rpc_auth" ="KEY" => rpc_auth: Secret;
-        /// Write the RPC address to this file, useful with port 0.
+        /// Auth token that RPC clients must send. Can also be set with the SERF_RPC_AUTH environment variable. There is no flag,
+        /// because command lines are visible to other users.
+        "rpc_auth" ="TOKEN" => rpc_auth: Secret;
+        /// File to which the agent writes its RPC address. Useful with port 0.
         "rpc_addr_file" -"rpc-addr-file"="PATH" => rpc_addr_file: Option<PathBuf>, since "0.1.0";
     }
-    "HTTP, log and metrics" {
-        /// Serve the status page (at /ui/) and the HTTP API on this address: host:port or unix:/path. The default port is 7374.
+    "HTTP, logging and metrics" {
+        /// Address to listen on for the HTTP API and the status page (/ui/): host:port or unix:/path. The default port is 7374.
         "http_addr" -"http-addr"="ADDRESS" => http_addr: Option<RpcAddr>, by |text| RpcAddr::parse_with(text, DEFAULT_HTTP_PORT).map(Some), since "0.1.0";
-        /// Names under which a proxy serves the status page, such as serf.example.com. Browsers may use them without a key.
+        /// Hostnames under which a reverse proxy serves the status page, such as serf.example.com. Browsers can use these names
+        /// without an auth token.
         "http_allowed_names" ="NAME..." => http_allowed_names: Vec<String>, since "0.1.0";
-        /// Lowest level to log: trace, debug, info, warn or err.
+        /// Minimum log level: trace, debug, info, warn or err.
         "log_level" -"log-level"="LEVEL" => log_level: Option<Level> = "info", by log_level;
-        /// Print JSON on standard output, one object per line.
+        /// Write logs as JSON, one object per line.
         "log_json" -"log-json" => log_json: bool, since "0.1.0";
-        /// Log to syslog as well.
+        /// Also send logs to syslog.
         "enable_syslog" -"syslog" => enable_syslog: bool;
-        /// Syslog facility.
+        /// Syslog facility to log to.
         "syslog_facility" ="FACILITY" => syslog_facility: String = "LOCAL0";
-        /// Serve metrics for Prometheus on this address, at /metrics. The default port is 9946.
+        /// Address to listen on for Prometheus metrics (/metrics). The default port is 9946.
         "metrics_addr" -"metrics-addr"="ADDRESS" => metrics_addr: Option<AddrParts>, by |text| AddrParts::parse(text, 9946).map(Some), since "0.1.0";
-        /// Send metrics to this statsite server, over TCP.
+        /// Address of a statsite server to send metrics to, over TCP.
         "statsite_addr" ="ADDRESS" => statsite_addr: Option<String>;
-        /// Send metrics to this statsd server, over UDP.
+        /// Address of a statsd server to send metrics to, over UDP.
         "statsd_addr" ="ADDRESS" => statsd_addr: Option<String>;
     }
     "DNS" {
-        /// Answer DNS questions about members, such as web1.node.serf, on this address. The default port is 7353.
+        /// Address to listen on for DNS queries about members, such as web1.node.serf. The default port is 7353.
         "dns_addr" -"dns-addr"="ADDRESS" => dns_addr: Option<AddrParts>, by |text| AddrParts::parse(text, 7353).map(Some), since "0.1.0";
-        /// Domain of the members' names.
+        /// Domain under which member names are served.
         "dns_domain" -"dns-domain"="DOMAIN" => dns_domain: String = "serf", since "0.1.0";
-        /// How long resolvers may cache an answer, in whole seconds.
+        /// TTL of DNS records, in whole seconds.
         "dns_ttl" ="DURATION" => dns_ttl: Duration = "1s", since "0.1.0";
     }
     "Multicast DNS" {
-        /// Use this network interface for multicast DNS.
-        "mdns.interface" -"mdns-iface"="INTERFACE" => mdns_interface: Option<String>, unset "that of gossip";
-        /// Don't use IPv4 for multicast DNS.
+        /// Network interface to use for multicast DNS.
+        "mdns.interface" -"mdns-iface"="INTERFACE" => mdns_interface: Option<String>, unset "the gossip interface";
+        /// Disable IPv4 for multicast DNS.
         "mdns.disable_ipv4" -"mdns-disable-ipv4" => mdns_disable_ipv4: bool;
-        /// Don't use IPv6 for multicast DNS.
+        /// Disable IPv6 for multicast DNS.
         "mdns.disable_ipv6" -"mdns-disable-ipv6" => mdns_disable_ipv6: bool;
     }
     "Limits" {
-        /// Largest user event, name and payload together; at most 9216. Must be equal on all nodes.
+        /// Maximum size of a user event's name and payload, up to 9216. Must be the same on all nodes.
         "user_event_size_limit" ="BYTES" => user_event_size_limit: usize = "512", by |text| within(text, 1, 9216);
-        /// Largest query; at most 65507.
+        /// Maximum size of a query, up to 65507.
         "query_size_limit" ="BYTES" => query_size_limit: usize = "1024";
-        /// Largest answer to a query; at most 65507.
+        /// Maximum size of a query response, up to 65507.
         "query_response_size_limit" ="BYTES" => query_response_size_limit: usize = "1024";
-        /// Number of queries that can be open at a time, 64 to 1000000. Beyond that, the oldest one of the busiest sender is
+        /// Maximum number of open incoming queries, from 64 to 1000000. At the limit, the oldest query from the busiest sender is
         /// dropped.
         "received_queries_max" ="N" => received_queries_max: usize = "8192", by |text| within(text, 64, 1000000), since "0.1.0";
-        /// Memory for past user events, which joining nodes get, 65536 to 5242880.
+        /// Memory limit for the history of user events that is sent to joining nodes, from 65536 to 5242880.
         "event_history_bytes" ="BYTES" => event_history_bytes: usize = "2097152", by |text| within(text, 65536, 5242880), since "0.1.0";
-        /// Number of nodes that this node may know without having reached them, 256 to 1000000. Set it above the cluster's size.
+        /// Maximum number of members that this node has heard about but not yet reached, from 256 to 1000000. Must be larger than
+        /// the cluster.
         "unverified_nodes_max" ="N" => unverified_nodes_max: usize = "16384", by |text| within(text, 256, 1000000), since "0.1.0";
-        /// Number of clients that may be connected at a time.
+        /// Maximum number of concurrent client connections.
         "rpc_max_clients" -"rpc-max-clients"="N" => rpc_max_clients: usize = "65536", since "0.1.0";
-        /// Disconnect clients that don't send handshake and key within this time.
+        /// Time within which a new client must complete the handshake and authenticate.
         "rpc_handshake_timeout" -"rpc-handshake-timeout"="DURATION" => rpc_handshake_timeout: Duration = "10s", since "0.1.0";
-        /// Number of connections that may be unauthenticated, 1 to 65536. Beyond that, the oldest one is closed.
+        /// Maximum number of unauthenticated connections, from 1 to 65536. At the limit, the oldest one is closed.
         "rpc_max_handshakes" ="N" => rpc_max_handshakes: usize = "1024", by |text| within(text, 1, 65536), since "0.1.0";
-        /// Number of event filters of one client, 1 to 1000000.
+        /// Maximum number of event filters per client, from 1 to 1000000.
         "rpc_filters_max" ="N" => rpc_filters_max: usize = "4096", by |text| within(text, 1, 1000000), since "0.1.0";
-        /// Memory for events that wait for one client. Beyond that, rpc_overflow applies.
+        /// Memory limit for the events queued for one client. When it is exceeded, rpc_overflow applies.
         "rpc_queue_bytes" ="BYTES" => rpc_queue_bytes: usize = "4194304", since "0.1.0";
-        /// Memory for everything that waits for clients. Beyond that, clients that don't read are disconnected, and the oldest
-        /// events are dropped.
-        "rpc_memory_bytes" ="BYTES" => rpc_memory_bytes: usize, unset "8388608, but at most 1/64 of the machine's memory", since "0.1.0";
-        /// Drop events for a client whose queue is full, or disconnect it.
+        /// Memory limit for all data queued for clients. When it is exceeded, clients that are not reading are disconnected and
+        /// the oldest events are dropped.
+        "rpc_memory_bytes" ="BYTES" => rpc_memory_bytes: usize, unset "8388608 or 1/64 of system memory, whichever is less", since "0.1.0";
+        /// What to do when a client's event queue is full: drop events or disconnect the client.
         "rpc_overflow" ="drop|disconnect" => rpc_overflow: String = "drop", by |text| one_of(text, "drop|disconnect"), since "0.1.0";
-        /// Number of members that have metrics of their own, failed ones first.
+        /// Maximum number of members with per-member metrics. Failed members take priority.
         "metrics_members_max" ="N" => metrics_members_max: usize = "100", since "0.1.0";
     }
 }

@@ -36,7 +36,7 @@ fn the_page_has_types_and_shows_failed_members_first() {
             "# TYPE serfling_member_up gauge",
             "serfling_member_up{member=\"n4\"} 0",
             "serfling_member_up{member=\"n1\"} 1",
-            "# HELP serfling_member_round_trip_seconds Estimated round trip from this node to a member.",
+            "# HELP serfling_member_round_trip_seconds Estimated round-trip time from this node to the member.",
         ],
         &[
             "# TYPE serfling_rpc_accepted_total counter",

@@ -1,0 +1,129 @@
+//! Hints that tell the user what to do after an error. A hint is printed on its own line, below the error.
+//!
+//! Hints for local errors are selected by the error's type. Errors from an agent are the exception: Serf's RPC protocol carries
+//! only a string, so [`for_agent_error`] has to match on the text.
+
+use std::io;
+
+use rustix::io::Errno;
+
+use crate::client::ClientError;
+use crate::util::address::RpcAddr;
+
+/// Lowercase fragments of agent error strings, with their hints. The first match wins.
+const AGENT_ERRORS: &[(&str, &str)] = &[
+    (
+        "too many clients",
+        "close some connections, or raise the agent's rpc_max_clients",
+    ),
+    (
+        "queries are not done yet",
+        "send fewer concurrent queries (bench: -depth), or use more connections",
+    ),
+    (
+        "authentication required",
+        "set SERF_RPC_AUTH or -rpc-auth to the agent's rpc_auth",
+    ),
+    (
+        "invalid authentication token",
+        "set SERF_RPC_AUTH or -rpc-auth to the agent's rpc_auth; if the agent has none, leave both out",
+    ),
+    (
+        "unsupported command",
+        "the agent does not support this command; it may be an older version or a HashiCorp Serf agent",
+    ),
+    (
+        "in no allowed network",
+        "add this node's network to gossip_allowed_cidrs on the agent that rejected it",
+    ),
+    (
+        "both nodes need the same key",
+        "run `{program} keys -list` on a member to see the cluster's encryption keys",
+    ),
+    (
+        "failed to join",
+        "check that an agent is running there, that you specified its gossip address (port 7946, not the RPC port), that both \
+         nodes use the same encryption key, and that firewalls allow TCP and UDP",
+    ),
+    (
+        "failed to compile regex",
+        "use RE2 syntax, and quote the regular expression so that the shell does not expand it",
+    ),
+    (
+        "user event exceeds",
+        "send less data (for example, a URL instead of the content), or raise user_event_size_limit on every agent",
+    ),
+    (
+        "query exceeds",
+        "send less data (for example, a URL instead of the content), or raise the agent's query_size_limit",
+    ),
+    (
+        "unknown log level",
+        "valid log levels are trace, debug, info, warn and err",
+    ),
+    (
+        "illegal base64",
+        "a key must be 16, 24 or 32 bytes, encoded in base64; generate one with `{program} keygen`",
+    ),
+    (
+        "encryption not enabled",
+        "start every agent with -encrypt or -keyring-file; generate a key with `{program} keygen`",
+    ),
+    (
+        "primary key is not allowed",
+        "this is the primary key; switch to another key first with `{program} keys -use=KEY`",
+    ),
+    (
+        "not in the keyring",
+        "install the key on all members first with `{program} keys -install=KEY`",
+    ),
+];
+
+/// Returns the hint for an error string that an agent sent.
+pub(super) fn for_agent_error(text: &str) -> Option<&'static str> {
+    let text = text.to_lowercase();
+    let known = AGENT_ERRORS.iter().find(|(part, _)| text.contains(part));
+    known.map(|(_, hint)| *hint)
+}
+
+/// Returns the hint for a failed RPC call.
+pub(super) fn for_client_error(error: &ClientError) -> Option<&'static str> {
+    Some(match error {
+        ClientError::Agent(text) => return for_agent_error(text),
+        ClientError::Connect { source, .. } | ClientError::Io(source)
+            if is_out_of_descriptors(source) =>
+        {
+            "raise the file descriptor limit with `ulimit -n`, or use fewer connections (-clients, -idle, -subscribers)"
+        }
+        ClientError::Connect { address, source } => match source.kind() {
+            io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => {
+                "no agent listens there. Start one with `{program} agent`, or check -rpc-addr and SERF_RPC_ADDR"
+            }
+            _ if matches!(address, RpcAddr::Unix(_)) => {
+                "run the command as the agent's user; other users cannot connect to this socket"
+            }
+            io::ErrorKind::TimedOut
+            | io::ErrorKind::NetworkUnreachable
+            | io::ErrorKind::HostUnreachable => {
+                "check that the address is correct, the host is up, and no firewall blocks the connection"
+            }
+            _ => "-rpc-addr and SERF_RPC_ADDR must be host:port or unix:/path",
+        },
+        ClientError::Timeout => "the agent did not respond in time; check its log",
+        ClientError::Closed => {
+            "the agent may have stopped or reached its connection limit, or this may not be its RPC address; check its log"
+        }
+        ClientError::Io(_) => "the agent may have stopped; check its log and try again",
+        ClientError::Protocol(_) => {
+            "this is not an agent's RPC address. Check -rpc-addr and SERF_RPC_ADDR; the default port is 7373"
+        }
+        ClientError::Backlog(_) => {
+            "the agent is sending data faster than this command can process it; check its log"
+        }
+    })
+}
+
+fn is_out_of_descriptors(error: &io::Error) -> bool {
+    let errno = error.raw_os_error().map(Errno::from_raw_os_error);
+    matches!(errno, Some(Errno::MFILE | Errno::NFILE))
+}

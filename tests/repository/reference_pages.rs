@@ -1,0 +1,197 @@
+//! Generates `docs/cli.md` from the command definitions and `docs/metrics.md` from a running agent, and checks that the files
+//! are current.
+//!
+//! Run `UPDATE=1 cargo test --test repository _page` to regenerate them.
+
+use std::collections::BTreeMap;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use serfling::cli::{self, CommandSpec};
+
+use crate::common::PATIENCE;
+use crate::common::agent::{Agent, Kind, free_port};
+
+/// Asserts that a file in `docs` has the expected content. With `UPDATE` set, writes the file first.
+pub(crate) fn assert_current(name: &str, expected: &str) {
+    let path = format!("{}/docs/{name}", env!("CARGO_MANIFEST_DIR"));
+    if std::env::var_os("UPDATE").is_some() {
+        std::fs::write(&path, expected).unwrap();
+    }
+    assert!(
+        std::fs::read_to_string(path).unwrap() == expected,
+        "docs/{name} is out of date: run `UPDATE=1 cargo test --test repository _page`"
+    );
+}
+
+/// Converts plain help text to Markdown by formatting flags, option names and environment variables as code.
+pub(crate) fn markdown(text: &str) -> String {
+    let text = text.replace("{program}", "serfling").replace('\n', " ");
+    let format_word = |word: &str| {
+        let name = word.trim_start_matches('(');
+        let name = name.trim_end_matches([',', '.', ';', ':', ')']);
+        let is_flag = name.len() > 1 && name.starts_with('-');
+        if is_flag || name.contains(['_', '$', '*']) {
+            word.replacen(name, &format!("`{name}`"), 1)
+        } else {
+            word.to_owned()
+        }
+    };
+    // Every second part is already a code span.
+    let parts = text.split('`').enumerate().map(|(index, part)| {
+        if index % 2 == 1 {
+            return part.to_owned();
+        }
+        let words: Vec<_> = part.split(' ').map(format_word).collect();
+        words.join(" ")
+    });
+    parts.collect::<Vec<_>>().join("`")
+}
+
+fn table(heading: &str, rows: impl IntoIterator<Item = (String, String)>) -> String {
+    let mut text = format!("\n| {heading} | Description |\n|---|---|\n");
+    for (term, description) in rows {
+        let cells = [format!("`{term}`"), markdown(&description)];
+        let [term, description] = cells.map(|cell| cell.replace('|', "\\|"));
+        text.push_str(&format!("| {term} | {description} |\n"));
+    }
+    text
+}
+
+fn command_section(command: &CommandSpec, usage: &str) -> String {
+    let mut text = format!("\n```text\n{usage}\n```\n");
+    for paragraph in command.paragraphs() {
+        text.push_str(&if paragraph.starts_with(' ') {
+            format!("\n```text\n{paragraph}\n```\n")
+        } else {
+            format!("\n{}\n", markdown(paragraph))
+        });
+    }
+    for (title, flags) in command.groups() {
+        let rows = flags.iter().map(|flag| (flag.syntax(), flag.description()));
+        // The connection flags are documented once, at the top of the page.
+        if title != CONNECTION_FLAGS {
+            text.push_str(&table(title, rows));
+        }
+    }
+    for (title, items) in command.lists() {
+        let program = if title == "Examples" { "serfling " } else { "" };
+        let row = |(term, text): (&str, &str)| (format!("{program}{term}"), text.to_owned());
+        text.push_str(&table(title, items.into_iter().map(row)));
+    }
+    text
+}
+
+const CONNECTION_FLAGS: &str = "Connection flags";
+
+#[test]
+fn cli_page_is_current() {
+    let mut page = "# Command-line reference\n\n\
+        <!-- Generated from src/cli/commands.txt by tests/repository/reference_pages.rs. -->\n\n\
+        This page lists every command and flag. The same text is available from `serfling help COMMAND` and in the man pages.\n\
+        For options that can only be set in a file, see [Configuration](configuration.md).\n\n\
+        | Command | Description |\n|---|---|\n"
+        .to_owned();
+    for CommandSpec { name, summary, .. } in cli::commands() {
+        page.push_str(&format!("| [`{name}`](#{name}) | {summary}. |\n"));
+    }
+    let program = cli::program().unwrap();
+    page.push_str("\n## General usage\n");
+    page.push_str(&command_section(program, &program.usage()));
+    page.push_str("\nAll commands that connect to an agent also accept these flags:\n");
+    let mut groups = cli::commands().flat_map(CommandSpec::groups);
+    let (title, flags) = groups
+        .find(|(title, _)| *title == CONNECTION_FLAGS)
+        .unwrap();
+    let rows = flags.iter().map(|flag| (flag.syntax(), flag.description()));
+    page.push_str(&table(title, rows));
+    for command in cli::commands() {
+        page.push_str(&format!("\n## {}\n", command.name));
+        let usage = format!("serfling {}", command.usage());
+        page.push_str(&command_section(command, &usage));
+    }
+    assert_current("cli.md", &page);
+}
+
+const METRICS_INTRODUCTION: &str = "\
+# Metrics
+
+<!-- Generated from the output of a running agent by tests/repository/reference_pages.rs. -->
+
+The agent exports metrics in the Prometheus text format at `/metrics`. To enable the endpoint, set `metrics_addr` (default port
+9946) or `http_addr`; see [Configuration](configuration.md). The repository includes
+[alerting rules](../dist/prometheus/serfling.rules.yml) and a [Grafana dashboard](../dist/grafana/serfling.json).
+
+Counters start at zero when the agent starts. Most of these values are also available from `serfling info` and the `stats` RPC
+command. The `statsd_addr` and `statsite_addr` options send a smaller set of metrics under Serf's names, prefixed with
+`serf-agent`.
+";
+
+/// Section titles by metric name prefix, in page order.
+const METRIC_SECTIONS: [(&str, &[&str]); 6] = [
+    ("Members", &["serfling_member"]),
+    ("Serf layer", &["serfling_serf_"]),
+    ("Gossip", &["serfling_gossip_", "serfling_refused_"]),
+    ("Clients", &["serfling_rpc_"]),
+    ("Event handlers", &["serfling_handlers_"]),
+    (
+        "Process",
+        &[
+            "process_",
+            "serfling_process_",
+            "serfling_loop_",
+            "serfling_build_",
+        ],
+    ),
+];
+
+/// Labels cannot be read from the agent's output, because a new agent has no samples for some of these metrics.
+fn labels(metric: &str) -> &'static str {
+    match metric {
+        "serfling_members" => "{status}",
+        "serfling_member_up" | "serfling_member_round_trip_seconds" => "{member}",
+        "serfling_refused_total" => "{source,transport,reason}",
+        "serfling_build_info" => "{version}",
+        _ => "",
+    }
+}
+
+fn scrape() -> String {
+    let address = format!("127.0.0.1:{}", free_port());
+    let agent = Agent::start(Kind::Serfling, &[&format!("-metrics-addr={address}")]);
+    // A completed RPC call shows that the event loop is running.
+    agent.connect().members().unwrap();
+    let mut stream = TcpStream::connect(address).unwrap();
+    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    let request = b"GET /metrics HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n";
+    stream.write_all(request).unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    response
+}
+
+#[test]
+fn metrics_page_is_current() {
+    let output = scrape();
+    let comments = |prefix: &str| -> BTreeMap<&str, &str> {
+        let lines = output.lines().filter_map(|line| line.strip_prefix(prefix));
+        lines.filter_map(|line| line.split_once(' ')).collect()
+    };
+    let (mut types, help) = (comments("# TYPE "), comments("# HELP "));
+    let mut page = METRICS_INTRODUCTION.to_owned();
+    for (title, prefixes) in METRIC_SECTIONS {
+        page.push_str(&format!(
+            "\n## {title}\n\n| Metric | Type | Description |\n|---|---|---|\n"
+        ));
+        types.retain(|name, kind| {
+            let belongs = prefixes.iter().any(|prefix| name.starts_with(prefix));
+            if belongs {
+                let (labels, help) = (labels(name), markdown(help[name]));
+                page.push_str(&format!("| `{name}{labels}` | {kind} | {help} |\n"));
+            }
+            !belongs
+        });
+    }
+    assert!(types.is_empty(), "no section for {types:?}");
+    assert_current("metrics.md", &page);
+}
