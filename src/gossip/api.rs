@@ -17,6 +17,7 @@ use super::event::GossipEvent;
 use super::failure_detector::paths::Packets;
 use super::join::JoinFor;
 use super::join::proofs;
+use super::membership::table::{LOCAL, Node};
 use super::timing::Timing;
 use super::transport::reliable::LargeError;
 use crate::model::{GossipFigures, Histogram, NodeInfo, NodeName};
@@ -230,6 +231,21 @@ impl Gossip {
         self.probes.set_ack_payload(payload);
     }
 
+    /// Sets the delegate's extension records, encoded, for acks to serfling members. The prober receives them in
+    /// [`GossipEvent::Acked`]. They share a packet with the ack, so they should stay below 512 bytes.
+    pub fn set_ack_records(&mut self, records: &[u8]) {
+        self.probes.set_ack_records(records);
+    }
+
+    /// Picks up to `count` random live members that are known to run serfling, verified ones first.
+    pub fn pick_serfling_members(&mut self, count: usize) -> Vec<Arc<NodeInfo>> {
+        let nodes = &self.members.nodes;
+        let qualifies = |id, node: &Node| id != LOCAL && !node.is_gone() && node.is_serfling();
+        let picked = nodes.pick_known_first(&mut self.cx.rng, count.min(nodes.len()), qualifies);
+        let picked = picked.into_iter().filter_map(|id| nodes.get(id));
+        picked.map(|node| Arc::clone(&node.info)).collect()
+    }
+
     /// An unguessable number that never repeats after this node's memory was set back. Only the receiver of
     /// a ping with it can answer.
     pub fn unguessable(&mut self) -> u32 {
@@ -257,6 +273,22 @@ impl Gossip {
     /// Whether a node has ever answered this one.
     pub fn has_answered(&self, name: &str) -> bool {
         self.members.has_answered(name)
+    }
+
+    /// Whether the live member of this name is known to run serfling. A new member is unknown until its first ping, direct
+    /// ack or push/pull arrives.
+    pub fn is_serfling(&self, name: &str) -> bool {
+        self.members.living(name).is_some_and(Node::is_serfling)
+    }
+
+    /// Number of live members that are known to be Serf agents. Takes constant time.
+    pub const fn serf_agents(&self) -> usize {
+        self.members.nodes.serf_agents()
+    }
+
+    /// Number of live members that are not known yet to be either Serf agents or serfling nodes. Takes constant time.
+    pub const fn unidentified(&self) -> usize {
+        self.members.nodes.unidentified()
     }
 
     /// The node of this name, if it is alive according to others.

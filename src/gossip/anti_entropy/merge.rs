@@ -14,12 +14,12 @@ use std::collections::{HashSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 
 use crate::gossip::action::{Exchange, Peek};
-use crate::gossip::anti_entropy::flood::FLOOD_NEWS;
 use crate::gossip::codec::message::{Claim, NodeState};
 use crate::gossip::codec::stream::PushPull;
 use crate::gossip::context::Context;
 use crate::gossip::join::strangers::HOSTS_MAX;
 use crate::gossip::membership::state::Members;
+use crate::gossip::membership::table::Implementation;
 use crate::util::work::Share;
 
 /// Most incoming push/pulls that are answered and merged at once. memberlist's `maxPushPullRequests` is 128; when hundreds
@@ -69,6 +69,8 @@ pub(crate) enum Step<'a> {
         claim: Claim<'a>,
         own: bool,
         answered: bool,
+        /// The node's implementation, if the node is the sender of the state.
+        sender: Option<Implementation>,
     },
     /// Nothing.
     Next,
@@ -143,25 +145,20 @@ impl Merges {
                 exchange,
                 Exchange::Join(_) | Exchange::First { joins: true, .. }
             );
-        let (task, is_look) = match exchange {
-            Exchange::Peek(ref peek) => {
-                let task = Task::Peek {
-                    is_ours: false,
-                    lacks_asked: matches!(peek, Peek::Newcomer(_)),
-                    hosts: HashSet::new(),
-                };
-                (task, true)
-            }
-            _ if joins && members.admission.merge_delegate.is_some() => (Task::Ask, false),
-            _ => (Task::Merge(None), false),
+        let task = match exchange {
+            Exchange::Peek(ref peek) => Task::Peek {
+                is_ours: false,
+                lacks_asked: matches!(peek, Peek::Newcomer(_)),
+                hosts: HashSet::new(),
+            },
+            _ if joins && members.admission.merge_delegate.is_some() => Task::Ask,
+            _ => Task::Merge(None),
         };
-        // Many may join by the same node, which would get most gossip if it counted as verified first.
-        let is_many = state.nodes_left() > FLOOD_NEWS as u64;
         self.queue.push_back(Merge {
             state,
             exchange,
             task,
-            answerer: answerer.filter(|_| is_look || !is_many),
+            answerer,
             ends_with: (cx.share(), 0),
         });
     }
@@ -238,6 +235,8 @@ impl Merge {
         if share.is_over() || cx.unpolled() >= *events {
             return Step::Stop(Stop::Pause);
         }
+        let implementation = Implementation::of(self.state.extensions());
+        let names_sender = implementation == Implementation::Serfling && self.state.is_at_start();
         let Some(node) = self.state.next_node() else {
             return Step::Stop(Stop::End);
         };
@@ -268,14 +267,18 @@ impl Merge {
                 Ok(()) => Step::Next,
                 Err(error) => Step::Stop(Stop::Refused(error)),
             },
-            Task::Merge(_) => Step::Merge {
-                // The node's own claim about itself, on a stream that this node opened.
-                own: matches!(&self.exchange, Exchange::Periodic(name) if **name == *claim.node),
-                answered: claim.state == NodeState::Alive
+            Task::Merge(_) => {
+                let answered = claim.state == NodeState::Alive
                     && self.answerer.is_some()
-                    && at == self.answerer,
-                claim,
-            },
+                    && at == self.answerer;
+                Step::Merge {
+                    // The node's own claim about itself, on a stream that this node opened.
+                    own: matches!(&self.exchange, Exchange::Periodic(name) if **name == *claim.node),
+                    answered,
+                    sender: (names_sender || answered).then_some(implementation),
+                    claim,
+                }
+            }
         }
     }
 

@@ -14,8 +14,9 @@ use crate::gossip::action::{Action, Exchange, Purpose};
 use crate::gossip::anti_entropy::flood::Flood;
 use crate::gossip::anti_entropy::joiners::Joiners;
 use crate::gossip::anti_entropy::merge::{Merges, PUSH_PULLS_MAX};
+use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::NodeState;
-use crate::gossip::codec::stream::{PushPull, encode_push_pull};
+use crate::gossip::codec::stream::{PushPull, encode_extended_push_pull};
 use crate::gossip::context::Context;
 use crate::gossip::diagnostics::refusals::Reason;
 use crate::gossip::event::GossipEvent;
@@ -399,13 +400,13 @@ pub(crate) fn encode_state(
     join: bool,
     user_state: &[u8],
 ) -> Vec<u8> {
-    // This node comes first, in case there is no room for all.
+    // This node comes first: that identifies the sender, and there may be no room for all nodes.
     let nodes = members.nodes.iter();
     let nodes = nodes.filter(|node| node.info.name != members.name && node.can_be_sent());
     let nodes = std::iter::once(members.nodes.local())
         .chain(nodes)
         .map(Node::claim);
     let mut state = Vec::new();
-    encode_push_pull(join, nodes, user_state, &mut state);
+    encode_extended_push_pull(join, Extensions::EMPTY, nodes, user_state, &mut state);
     cx.envelope.compressed(state).into_owned()
 }

@@ -19,6 +19,29 @@ use serde::{Deserialize, Deserializer};
 use crate::util::msgpack::RawWriter;
 use crate::util::msgpack::value::Bytes;
 
+/// The registry of record types. `docs/protocol.md` specifies each value and the messages that carry it.
+///
+/// A number is never reused. Ranges: 1 to 15 membership, 16 to 31 event delivery, 32 to 39 queries, 40 to 47 dissemination.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[repr(u8)]
+#[non_exhaustive]
+pub enum RecordType {
+    // Membership.
+    /// In an ack: a summary of the responder's membership table.
+    MembershipDigest = 1,
+    // Event delivery.
+
+    // Queries.
+
+    // Dissemination.
+}
+
+impl From<RecordType> for u8 {
+    fn from(kind: RecordType) -> Self {
+        kind as Self
+    }
+}
+
 /// The encoded extension records of one message.
 ///
 /// The default is a message without the key `X`. That differs from a key without records, which still identifies the author
@@ -27,6 +50,9 @@ use crate::util::msgpack::value::Bytes;
 pub struct Extensions<'a>(Option<&'a [u8]>);
 
 impl<'a> Extensions<'a> {
+    /// The key `X` without records.
+    pub const EMPTY: Self = Self(Some(&[]));
+
     /// Wraps encoded records. They are parsed on access.
     pub const fn new(records: &'a [u8]) -> Self {
         Self(Some(records))
@@ -40,6 +66,11 @@ impl<'a> Extensions<'a> {
     /// The encoded records.
     pub fn as_bytes(self) -> &'a [u8] {
         self.0.unwrap_or_default()
+    }
+
+    /// A copy of the encoded records; `None` without the key `X`.
+    pub fn to_records(self) -> Option<Vec<u8>> {
+        self.0.map(<[u8]>::to_vec)
     }
 
     /// The value of the first record of this type.

@@ -18,6 +18,7 @@ use zeroize::zeroize_bytes;
 
 use super::encryption::{DecryptError, Decryption};
 use super::envelope::{DecompressError, Decompression, Envelope, LabelError, compress};
+use super::extension::Extensions;
 use super::message::{
     Claim, ErrorMessage, Message, MessageType, PushPullHeader, UserHeader, WireError, fields,
 };
@@ -369,13 +370,14 @@ impl StreamReader {
         let head = message.get(1..).unwrap_or_default();
         Ok(match MessageType::from_byte(kind) {
             Some(kind @ MessageType::PushPull) => {
-                let header: PushPullHeader = fields(kind, head)?;
+                let header: PushPullHeader<'_> = fields(kind, head)?;
                 if header.nodes > NODES_MAX {
                     return Err(StreamError::TooManyNodes(header.nodes));
                 }
                 let push_pull = PushPull {
                     bytes: Vec::new(),
                     join: header.join,
+                    records: header.extensions.to_records(),
                     nodes: (end, header.nodes),
                     nodes_left: header.nodes,
                     nodes_at: end,
@@ -455,6 +457,8 @@ pub struct PushPull {
     /// The header, which was decoded, then the nodes, then the delegate's state.
     bytes: Vec<u8>,
     join: bool,
+    /// The extension records of the header.
+    records: Option<Vec<u8>>,
     /// The position of the first node, and their number.
     nodes: (usize, u64),
     nodes_left: u64,
@@ -467,6 +471,12 @@ impl PushPull {
     /// Whether it is part of a join; otherwise it is a periodic one.
     pub const fn is_join(&self) -> bool {
         self.join
+    }
+
+    /// The extension records of the header.
+    pub fn extensions(&self) -> Extensions<'_> {
+        let records = self.records.as_deref();
+        records.map(Extensions::new).unwrap_or_default()
     }
 
     /// Number of nodes that [`Self::next_node`] has not returned yet.
@@ -485,6 +495,11 @@ impl PushPull {
         let node;
         (node, self.nodes_at) = node_at(&self.bytes, self.nodes_at..self.user_at)?;
         Some(node)
+    }
+
+    /// Whether [`Self::next_node`] returns the first node next.
+    pub const fn is_at_start(&self) -> bool {
+        self.nodes_left == self.nodes.1
     }
 
     /// Has [`Self::next_node`] begin with the first node again.
@@ -540,10 +555,22 @@ fn node_at(bytes: &[u8], range: Range<usize>) -> Option<(Result<Claim<'_>, WireE
     Some((Claim::decode_listed(bytes.get(start..end)?), end))
 }
 
-/// Appends a push/pull, type byte included, for [`Envelope::seal_stream`]. The last nodes are left out if they are
-/// [too many](NODE_STATES_BYTES_MAX).
+/// Appends a push/pull without extensions, as a Serf agent sends it.
+#[cfg(any(test, feature = "internals"))]
 pub fn encode_push_pull<'a>(
     join: bool,
+    nodes: impl Iterator<Item = Claim<'a>>,
+    user_state: &[u8],
+    out: &mut Vec<u8>,
+) {
+    encode_extended_push_pull(join, Extensions::default(), nodes, user_state, out);
+}
+
+/// Appends a push/pull, type byte included, for [`Envelope::seal_stream`]. The last nodes are left out if they are
+/// [too many](NODE_STATES_BYTES_MAX).
+pub fn encode_extended_push_pull<'a>(
+    join: bool,
+    extensions: Extensions<'_>,
     nodes: impl Iterator<Item = Claim<'a>>,
     user_state: &[u8],
     out: &mut Vec<u8>,
@@ -564,6 +591,7 @@ pub fn encode_push_pull<'a>(
         nodes: count,
         user_state_len: user_state.len() as u64,
         join,
+        extensions,
     };
     header.encode(out);
     out.reserve(encoded.len() + user_state.len());

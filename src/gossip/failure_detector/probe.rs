@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use log::{debug, info, warn};
 
 use crate::gossip::action::{Action, Purpose};
+use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::{Ack, Message, NodeState, Ping};
 use crate::gossip::codec::packet::PACKET_BYTES_BUDGET;
 use crate::gossip::context::Context;
@@ -20,7 +21,7 @@ use crate::gossip::diagnostics::journal::{Answer, HardProbe, Note, Tcp};
 use crate::gossip::event::GossipEvent;
 use crate::gossip::failure_detector::paths::{Packets, Paths};
 use crate::gossip::membership::state::Members;
-use crate::gossip::membership::table::{LOCAL, Node, NodeId};
+use crate::gossip::membership::table::{Implementation, LOCAL, Node, NodeId};
 use crate::gossip::timing::Timer;
 use crate::model::{Histogram, NodeName, StreamId};
 use crate::util::timer_wheel::TimerKey;
@@ -108,6 +109,8 @@ pub(crate) struct Probes {
     relays: HashMap<u32, Relay>,
     sequence: u32,
     ack_payload: Vec<u8>,
+    /// The delegate's extension records for acks to serfling members.
+    ack_records: Vec<u8>,
     /// How many bytes the current packet may still cause, as anybody can name any address in its pings.
     room: usize,
     round_trips: Histogram,
@@ -137,6 +140,11 @@ impl Probes {
     /// Sets the payload of this node's acks.
     pub(crate) fn set_ack_payload(&mut self, payload: Vec<u8>) {
         self.ack_payload = payload;
+    }
+
+    /// Sets the delegate's extension records for acks to serfling members.
+    pub(crate) fn set_ack_records(&mut self, records: &[u8]) {
+        records.clone_into(&mut self.ack_records);
     }
 
     fn next_sequence(&mut self) -> u32 {
@@ -242,18 +250,18 @@ impl Probes {
         &mut self,
         cx: &mut Context,
         (to, member): (SocketAddr, Option<NodeId>),
-        seq: u32,
+        ping: &Ping<'_>,
     ) {
         self.last_ping = Some(cx.now);
         if self.room == 0 {
             return;
         }
-        // Only members need it.
-        let payload = match member {
-            Some(_) => &*self.ack_payload,
-            None => &[],
-        };
-        let ack = Message::Ack(Ack::new(seq, payload)).to_bytes();
+        // Only members get the delegate's data, and only serfling nodes get the key `X`.
+        let mut ack = Ack::new(ping.seq, member.map_or(&[], |_| &self.ack_payload));
+        if ping.extensions.is_present() {
+            ack.extensions = Extensions::new(member.map_or(&[], |_| &self.ack_records));
+        }
+        let ack = Message::Ack(ack).to_bytes();
         let before = cx.counters.bytes_out;
         cx.send(to, member, ack);
         self.note_answered(cx, before, member);
@@ -356,6 +364,10 @@ impl Probes {
         probe: Probe,
     ) {
         let round_trip = cx.now.saturating_duration_since(probe.sent);
+        // A relay writes its own ack, which says nothing about the target.
+        if probe.help.is_none() || from == probe.addr {
+            members.set_implementation(&probe.name, Implementation::of(ack.extensions));
+        }
         let packets = if probe.help.is_some() {
             // The round trip of a late or relayed ack says nothing about the distance.
             cx.counters.probes_rescued += 1;
@@ -374,6 +386,7 @@ impl Probes {
                 name: probe.name.clone(),
                 round_trip,
                 payload: ack.payload.to_vec(),
+                records: ack.extensions.as_bytes().to_vec(),
             });
             Packets::Arrive
         };

@@ -23,9 +23,10 @@ use std::time::Instant;
 
 use rand::rngs::StdRng;
 
+use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::{Claim, META_BYTES_MAX, Message, NodeState, Ping, Versions};
 use crate::gossip::config::{Admission, UnverifiedLimits};
-use crate::gossip::membership::table::{LOCAL, Node, NodeId, NodeTable};
+use crate::gossip::membership::table::{Implementation, LOCAL, Node, NodeId, NodeTable};
 use crate::model::{NodeInfo, NodeInfoInterner, NodeName, VersionRange, check_address};
 
 /// Assumed for nodes whose messages don't contain versions. Never sent to others.
@@ -215,6 +216,7 @@ impl Members {
             source_addr: Some(self.advertise.ip()),
             source_port: self.advertise.port(),
             source_node: Cow::Borrowed(&self.name),
+            extensions: Extensions::EMPTY,
             ..Ping::default()
         }
     }
@@ -239,6 +241,13 @@ impl Members {
         let name = node.info.name.clone();
         self.nodes.set_answered(id, true);
         Some(name)
+    }
+
+    /// Records which program the member of this name runs.
+    pub(crate) fn set_implementation(&mut self, name: &str, implementation: Implementation) {
+        if let Some(id) = self.nodes.find(name) {
+            self.nodes.set_implementation(id, implementation);
+        }
     }
 
     /// Marks a node as unverified.

@@ -19,6 +19,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use slab::Slab;
 
+use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::{Claim, NodeState, Versions};
 use crate::model::NodeInfo;
 
@@ -48,12 +49,40 @@ pub(crate) struct Greeted {
     pub(crate) latest: u8,
 }
 
+/// Which program a member runs, and therefore whether it understands [extension records](crate::gossip::codec::extension).
+///
+/// Only a message that the member wrote itself is evidence: a ping, a direct ack, or the header of its push/pull. The latest
+/// evidence wins, because an upgrade or a rollback keeps the name and the address.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Implementation {
+    /// No message of the member has arrived yet.
+    #[default]
+    Unknown,
+    /// A Serf agent: its latest message lacked the key `X`.
+    Serf,
+    /// A serfling node.
+    Serfling,
+}
+
+impl Implementation {
+    /// The implementation that wrote a message with these extensions.
+    pub(crate) const fn of(extensions: Extensions<'_>) -> Self {
+        if extensions.is_present() {
+            Self::Serfling
+        } else {
+            Self::Serf
+        }
+    }
+}
+
 /// A known node.
 #[derive(Debug)]
 pub(crate) struct Node {
     pub(crate) info: Arc<NodeInfo>,
     pub(crate) incarnation: u32,
     pub(crate) state: NodeState,
+    /// Changed by [`NodeTable::set_implementation`], which maintains a count.
+    implementation: Implementation,
     /// Whether it has ever answered this node, or is this node.
     pub(crate) answered: bool,
     /// What it was sent before it ever answered.
@@ -74,6 +103,7 @@ impl Node {
             info,
             incarnation,
             state: NodeState::Alive,
+            implementation: Implementation::Unknown,
             answered: false,
             greeted: Greeted::default(),
             since: 0,
@@ -105,6 +135,16 @@ impl Node {
 
     pub(crate) const fn is_gone(&self) -> bool {
         matches!(self.state, NodeState::Dead | NodeState::Left)
+    }
+
+    /// Whether the node is known to run serfling.
+    pub(crate) fn is_serfling(&self) -> bool {
+        self.implementation == Implementation::Serfling
+    }
+
+    /// Whether the node is live and runs this implementation, as a summand for the table's totals.
+    fn counts_as(&self, implementation: Implementation) -> usize {
+        usize::from(self.implementation == implementation && !self.is_gone())
     }
 
     /// Whether the node can be sent to others. Other agents reject messages that contain a node without versions.
@@ -183,6 +223,10 @@ pub(crate) struct NodeTable {
     /// Number of unverified nodes, and their size in bytes.
     unverified: usize,
     unverified_bytes: usize,
+    /// Number of live members that are known to be Serf agents.
+    serf_agents: usize,
+    /// Number of other live members whose implementation is unknown.
+    unidentified: usize,
     /// When nodes left or failed.
     gone_since: HashMap<NodeId, Instant>,
 }
@@ -192,6 +236,7 @@ impl NodeTable {
     pub(crate) fn new(info: Arc<NodeInfo>) -> Self {
         let mut local = Node::new(info, 1);
         local.answered = true;
+        local.implementation = Implementation::Serfling;
         Self {
             local,
             others: Slab::new(),
@@ -202,6 +247,8 @@ impl NodeTable {
             known: vec![LOCAL],
             unverified: 0,
             unverified_bytes: 0,
+            serf_agents: 0,
+            unidentified: 0,
             gone_since: HashMap::new(),
         }
     }
@@ -273,13 +320,44 @@ impl NodeTable {
         }
     }
 
-    pub(crate) fn set_state(&mut self, now: Instant, id: NodeId, state: NodeState) {
-        let node = self.get_mut(id);
-        let Some(node) = node.filter(|node| node.state != state) else {
+    /// Number of live members that are known to be Serf agents.
+    pub(crate) const fn serf_agents(&self) -> usize {
+        self.serf_agents
+    }
+
+    /// Number of live members whose implementation is not known yet.
+    pub(crate) const fn unidentified(&self) -> usize {
+        self.unidentified
+    }
+
+    /// Records which program another node runs.
+    pub(crate) fn set_implementation(&mut self, id: NodeId, implementation: Implementation) {
+        if id != LOCAL {
+            self.update(id, |node| node.implementation = implementation);
+        }
+    }
+
+    /// Changes a node and keeps the table's totals consistent.
+    fn update(&mut self, id: NodeId, change: impl FnOnce(&mut Node)) {
+        let Some(node) = self.get_mut(id) else {
             return;
         };
-        node.state = state;
-        if node.is_gone() {
+        let counts = |node: &Node| {
+            [Implementation::Serf, Implementation::Unknown].map(|kind| node.counts_as(kind))
+        };
+        let before = counts(node);
+        change(node);
+        let after = counts(node);
+        self.serf_agents = self.serf_agents + after[0] - before[0];
+        self.unidentified = self.unidentified + after[1] - before[1];
+    }
+
+    pub(crate) fn set_state(&mut self, now: Instant, id: NodeId, state: NodeState) {
+        if self.get(id).is_none_or(|node| node.state == state) {
+            return;
+        }
+        self.update(id, |node| node.state = state);
+        if matches!(state, NodeState::Dead | NodeState::Left) {
             self.gone_since.insert(id, now);
         } else {
             self.gone_since.remove(&id);
@@ -327,6 +405,7 @@ impl NodeTable {
     /// Adds a node whose name is not in the table, at a random position of the ring.
     pub(crate) fn insert(&mut self, rng: &mut StdRng, node: Node) -> NodeId {
         let name_hash = self.hasher.hash_one(&*node.info.name);
+        self.unidentified += node.counts_as(Implementation::Unknown);
         let answered = node.answered;
         if !answered {
             self.unverified += 1;
@@ -393,6 +472,8 @@ impl NodeTable {
             self.unverified -= 1;
             self.unverified_bytes -= node.bytes();
         }
+        self.serf_agents -= node.counts_as(Implementation::Serf);
+        self.unidentified -= node.counts_as(Implementation::Unknown);
         self.gone_since.remove(&id);
         Some(node)
     }

@@ -314,7 +314,14 @@ impl Gossip {
                     claim,
                     own,
                     answered,
-                } => self.merge_node(claim, own, answered, rebroadcast),
+                    sender,
+                } => {
+                    let sender = sender.map(|sender| (claim.node.clone(), sender));
+                    self.merge_node(claim, own, answered, rebroadcast);
+                    if let Some((name, implementation)) = sender {
+                        self.members.set_implementation(&name, implementation);
+                    }
+                }
                 Step::Stop(stop) => break stop,
             }
         };

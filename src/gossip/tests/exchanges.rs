@@ -713,6 +713,7 @@ fn nodes_that_are_long_are_merged_in_more_turns() {
         nodes,
         user_state_len,
         join,
+        ..PushPullHeader::default()
     }
     .encode(&mut bytes);
     bytes.extend(fields.repeat(99));

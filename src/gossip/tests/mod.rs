@@ -3,6 +3,7 @@
 mod admission;
 mod announcements;
 mod exchanges;
+mod implementations;
 mod incarnations;
 mod joins;
 mod order;

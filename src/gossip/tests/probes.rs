@@ -53,6 +53,7 @@ fn an_answered_probe_tells_the_round_trip() {
             name,
             round_trip,
             payload,
+            ..
         },
     ] = &events[..]
     else {

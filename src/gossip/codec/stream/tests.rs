@@ -229,7 +229,7 @@ fn announced_lengths_above_the_limits_are_refused() {
         let header = PushPullHeader {
             nodes,
             user_state_len,
-            join: false,
+            ..PushPullHeader::default()
         };
         header.encode(&mut out);
         out
@@ -292,6 +292,7 @@ fn memory_follows_what_came() {
         nodes: NODES_MAX,
         user_state_len: STATE_BYTES_MAX as u64,
         join: true,
+        ..PushPullHeader::default()
     };
     header.encode(&mut bytes);
     let result = reader.handle_received(&Envelope::new(plain()), &bytes);
