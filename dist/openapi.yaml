@@ -4,8 +4,8 @@ info:
   version: 0.1.0
   license: {name: MPL-2.0}
   description: |
-    The HTTP API of a serfling agent, at `http_addr`. Paths, verbs and fields are those of Consul's agent API where it has the notion.
-    Errors are JSON with one field, `Error`, that says what to do.
+    The HTTP API that a serfling agent serves at `http_addr`. Where Consul's agent API has an equivalent endpoint, the path, method
+    and fields are the same. Errors are JSON objects with a single `Error` field.
 servers:
   - url: http://127.0.0.1:7374
 security:
@@ -14,10 +14,10 @@ security:
 paths:
   /v1/agent/members:
     get:
-      summary: List all members, also failed ones and those that left
+      summary: List all members, including failed and left members
       parameters:
-        - {name: index, in: query, description: "The `X-Consul-Index` of an earlier answer: this one comes once there is another index", schema: {$ref: "#/components/schemas/Index"}}
-        - {name: wait, in: query, description: "How long to wait for that, up to ten minutes; the default is five", schema: {$ref: "#/components/schemas/Duration"}}
+        - {name: index, in: query, description: "Blocking query: wait until the index differs from this `X-Consul-Index` value", schema: {$ref: "#/components/schemas/Index"}}
+        - {name: wait, in: query, description: "Maximum time to block, up to ten minutes. The default is five minutes", schema: {$ref: "#/components/schemas/Duration"}}
       responses:
         "200":
           description: The members
@@ -37,7 +37,7 @@ paths:
                 type: object
                 required: [Config, Member, Coord, Stats]
                 properties:
-                  Config: {type: object, description: "The configuration in force, without secrets, by the keys of configuration files, and Consul's NodeName, Datacenter and Version"}
+                  Config: {type: object, description: "The effective configuration by option name, without secrets, plus Consul's NodeName, Datacenter and Version"}
                   Member: {$ref: "#/components/schemas/Member"}
                   Coord: {allOf: [{$ref: "#/components/schemas/Coordinate"}], nullable: true}
                   Stats:
@@ -46,15 +46,15 @@ paths:
         default: {$ref: "#/components/responses/Error"}
   /v1/agent/metrics:
     get:
-      summary: Metrics as JSON
+      summary: Get metrics as JSON
       parameters:
         - name: format
           in: query
-          description: "`prometheus` for its text format"
+          description: "Use `prometheus` for the Prometheus text format"
           schema: {type: string, enum: [json, prometheus]}
       responses:
         "200":
-          description: The figures
+          description: The metrics
           content:
             application/json:
               schema:
@@ -68,22 +68,22 @@ paths:
         default: {$ref: "#/components/responses/Error"}
   /metrics:
     get:
-      summary: Metrics for Prometheus; `metrics_addr` serves it too, without a key
+      summary: Get Prometheus metrics. Also served at `metrics_addr`, without authentication
       responses:
         "200":
-          description: The figures
+          description: The metrics
           content: {text/plain: {schema: {type: string}}}
         default: {$ref: "#/components/responses/Error"}
   /v1/sd/prometheus:
     get:
-      summary: Members as targets, in the form of Prometheus' http_sd_config
+      summary: List members as scrape targets for Prometheus HTTP service discovery
       parameters:
-        - {name: port, in: query, description: "A number, or the name of a tag with it; the default is the tag `port`", schema: {type: string}}
-        - {name: name, in: query, description: A regular expression for the name, schema: {type: string, format: re2}}
-        - {name: status, in: query, description: A regular expression for the status, schema: {type: string, format: re2}}
-        - {name: tag, in: query, description: "`NAME=EXPRESSION`, any number of them", schema: {type: array, items: {type: string, pattern: "^[^=]+="}}}
-        - {name: index, in: query, description: "The `X-Consul-Index` of an earlier answer: this one comes once there is another index", schema: {$ref: "#/components/schemas/Index"}}
-        - {name: wait, in: query, description: "How long to wait for that, up to ten minutes; the default is five", schema: {$ref: "#/components/schemas/Duration"}}
+        - {name: port, in: query, description: "A port number, or the name of a tag that holds the port. The default is the `port` tag", schema: {type: string}}
+        - {name: name, in: query, description: A regular expression that the member's name must match, schema: {type: string, format: re2}}
+        - {name: status, in: query, description: A regular expression that the member's status must match, schema: {type: string, format: re2}}
+        - {name: tag, in: query, description: "A tag filter of the form `NAME=REGEX`. Can be repeated", schema: {type: array, items: {type: string, pattern: "^[^=]+="}}}
+        - {name: index, in: query, description: "Blocking query: wait until the index differs from this `X-Consul-Index` value", schema: {$ref: "#/components/schemas/Index"}}
+        - {name: wait, in: query, description: "Maximum time to block, up to ten minutes. The default is five minutes", schema: {$ref: "#/components/schemas/Duration"}}
       responses:
         "200":
           description: The targets
@@ -100,10 +100,10 @@ paths:
         default: {$ref: "#/components/responses/Error"}
   /v1/agent/history:
     get:
-      summary: Metrics since the agent's start
+      summary: Get samples of selected metrics since the agent started
       responses:
         "200":
-          description: Samples, oldest first, each with its time in seconds since the start and the values of `Keys`
+          description: Samples, oldest first. Each holds the seconds since the agent started and one value for each name in `Keys`
           content:
             application/json:
               schema:
@@ -116,10 +116,10 @@ paths:
         default: {$ref: "#/components/responses/Error"}
   /v1/operator/keyring:
     get:
-      summary: Count the nodes that have each encryption key, shown by its beginning
+      summary: Count the nodes that have each encryption key. Only a prefix of each key is shown
       responses:
         "200":
-          description: How many nodes have each key, and encrypt with it
+          description: The number of nodes that have each key installed, and that use it as their primary key
           content:
             application/json:
               schema:
@@ -134,18 +134,18 @@ paths:
         default: {$ref: "#/components/responses/Error"}
   /v1/agent/join/{address}:
     put: &join
-      summary: Join the cluster of the node at this address
+      summary: Join a cluster through the node at this address
       parameters:
         - {name: address, in: path, required: true, schema: {type: string, minLength: 1}, example: "127.0.0.1:7946"}
         - {name: replay, in: query, description: Also deliver past events, schema: {$ref: "#/components/schemas/Switch"}}
       responses:
         "200":
-          description: How many nodes were joined
+          description: The number of nodes contacted
           content:
             application/json:
               schema: {type: object, required: [Joined], properties: {Joined: {type: integer}}}
         "502":
-          description: No node answered there
+          description: No node responded at this address
           content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}
         default: {$ref: "#/components/responses/Error"}
     post: *join
@@ -158,12 +158,12 @@ paths:
     post: *leave
   /v1/agent/force-leave/{node}:
     put: &force-leave
-      summary: Change a failed node's status to left
+      summary: Mark a failed member as left
       parameters:
         - {name: node, in: path, required: true, schema: {type: string, minLength: 1}}
-        - {name: prune, in: query, description: Also remove it from the list, schema: {$ref: "#/components/schemas/Switch"}}
+        - {name: prune, in: query, description: Also remove the member from the member list, schema: {$ref: "#/components/schemas/Switch"}}
       responses:
-        "200": {description: The others have been told}
+        "200": {description: The change has been broadcast}
         default: {$ref: "#/components/responses/Error"}
     post: *force-leave
   /v1/agent/tags:
@@ -171,24 +171,24 @@ paths:
       summary: Change this node's tags
       requestBody:
         required: true
-        description: Tags to set; `null` removes one, and the others stay
+        description: Tags to set. A `null` value deletes a tag, and omitted tags are unchanged
         content:
           application/json:
             schema: {type: object, additionalProperties: {type: string, nullable: true}}
             example: {role: web, old: null}
       responses:
-        "200": {description: The others have been told}
+        "200": {description: The change has been broadcast}
         "413":
-          description: All tags together exceed 512 bytes
+          description: The encoded tags would exceed 512 bytes
           content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}
         default: {$ref: "#/components/responses/Error"}
     post: *tags
   /v1/event/fire/{name}:
     put: &fire
-      summary: Send a user event to every node; the body is its payload
+      summary: Broadcast a user event, with the request body as its payload
       parameters:
         - {name: name, in: path, required: true, schema: {type: string, minLength: 1}}
-        - {name: coalesce, in: query, description: Let later events of this name replace it, schema: {$ref: "#/components/schemas/Switch"}}
+        - {name: coalesce, in: query, description: Allow newer events with the same name to replace this event, schema: {$ref: "#/components/schemas/Switch"}}
       requestBody:
         content: {application/octet-stream: {schema: {type: string, format: binary}}}
       responses:
@@ -202,16 +202,16 @@ paths:
       summary: Stream events until the client disconnects
       description: |
         Server-sent events: `hello` first, then `member-join`, `member-leave`, `member-failed`, `member-update`, `member-reap`, `user` and
-        `query`. `At` is in seconds since the agent started; `hello` has it for now. `gap` says that events were missed. Whoever sends the last
-        ID with `Last-Event-ID` goes on after it.
+        `query`. `At` is the number of seconds since the agent started, and `hello` gives its current value. A `gap` event means that
+        events were missed. To resume after an event, send its ID in the `Last-Event-ID` header.
       parameters:
         - name: event
           in: query
-          description: "Filters as over RPC: `*`, `user`, `user:NAME`, `query`, `query:NAME`, `member-join` and the like"
+          description: "Event filters: `*`, `user`, `user:NAME`, `query`, `query:NAME`, or a member event type such as `member-join`"
           schema: {type: array, items: {type: string}}
           example: ["user:deploy", "member-failed"]
-        - {name: replay, in: query, description: Begin with the stored events, schema: {$ref: "#/components/schemas/Switch"}}
-        - {name: once, in: query, description: End after the stored events, schema: {$ref: "#/components/schemas/Switch"}}
+        - {name: replay, in: query, description: Start with the buffered events, schema: {$ref: "#/components/schemas/Switch"}}
+        - {name: once, in: query, description: Close the stream after the buffered events, schema: {$ref: "#/components/schemas/Switch"}}
         - {name: Last-Event-ID, in: header, schema: {type: string}}
       responses:
         "200":
@@ -222,8 +222,8 @@ paths:
     get:
       summary: List the network coordinates of nodes
       parameters:
-        - {name: index, in: query, description: "The `X-Consul-Index` of an earlier answer: this one comes once there is another index", schema: {$ref: "#/components/schemas/Index"}}
-        - {name: wait, in: query, description: "How long to wait for that, up to ten minutes; the default is five", schema: {$ref: "#/components/schemas/Duration"}}
+        - {name: index, in: query, description: "Blocking query: wait until the index differs from this `X-Consul-Index` value", schema: {$ref: "#/components/schemas/Index"}}
+        - {name: wait, in: query, description: "Maximum time to block, up to ten minutes. The default is five minutes", schema: {$ref: "#/components/schemas/Duration"}}
       responses:
         "200":
           description: Coordinates of the nodes that have one
@@ -241,20 +241,20 @@ paths:
         default: {$ref: "#/components/responses/Error"}
   /v1/query/{name}:
     put: &query
-      summary: Send a query to all nodes, or some; the body is its payload
-      description: "With `Accept: text/event-stream` answers are sent as they come: `ack`, `response`, and `done` at the end."
+      summary: Send a query, with the request body as its payload
+      description: "With `Accept: text/event-stream`, results are streamed as `ack` and `response` events, followed by `done`."
       parameters:
         - {name: name, in: path, required: true, schema: {type: string, minLength: 1}}
-        - {name: timeout, in: query, description: "How long to wait, up to ten minutes: `500ms`, `5s`, `2m`", schema: {$ref: "#/components/schemas/Duration"}}
-        - {name: node, in: query, description: Ask only these nodes, schema: {type: array, items: {type: string}}}
-        - {name: tag, in: query, description: "Ask only nodes whose tags match: `NAME=EXPRESSION`", schema: {type: array, items: {type: string, pattern: "^[^=]+="}}}
-        - {name: ack, in: query, description: Have nodes say that they received it; true by default, schema: {$ref: "#/components/schemas/Switch"}}
-        - {name: relay-factor, in: query, description: Number of nodes that also relay each answer, schema: {type: integer, minimum: 0, maximum: 255}}
+        - {name: timeout, in: query, description: "How long to wait for responses, up to ten minutes", schema: {$ref: "#/components/schemas/Duration"}}
+        - {name: node, in: query, description: Target only these nodes, schema: {type: array, items: {type: string}}}
+        - {name: tag, in: query, description: "Target only nodes whose tag matches, in the form `NAME=REGEX`", schema: {type: array, items: {type: string, pattern: "^[^=]+="}}}
+        - {name: ack, in: query, description: Ask nodes to acknowledge the query. The default is true, schema: {$ref: "#/components/schemas/Switch"}}
+        - {name: relay-factor, in: query, description: The number of additional nodes that relay each response, schema: {type: integer, minimum: 0, maximum: 255}}
       requestBody:
         content: {application/octet-stream: {schema: {type: string, format: binary}}}
       responses:
         "200":
-          description: The answers
+          description: The acks and responses
           content:
             application/json:
               schema:
@@ -268,25 +268,25 @@ paths:
                       type: object
                       required: [Node, Payload]
                       properties: {Node: {type: string}, Payload: {type: string, format: byte}, Text: {type: string}}
-                  Dropped: {type: integer, description: "Answers discarded for lack of room"}
+                  Dropped: {type: integer, description: "The number of results dropped because of the memory limit"}
             text/event-stream: {schema: {type: string}}
         default: {$ref: "#/components/responses/Error"}
     post: *query
 components:
   securitySchemes:
-    key: {type: http, scheme: bearer, description: The key `rpc_auth` of the agent, if it has one}
+    key: {type: http, scheme: bearer, description: The agent's auth token (`rpc_auth`), if one is set}
   responses:
     Error:
-      description: The request was refused, or could not be carried out
+      description: The request was rejected or failed
       content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}
   schemas:
-    Switch: {type: string, enum: ["", "true", "false", "1", "0"], description: "On also without a value"}
+    Switch: {type: string, enum: ["", "true", "false", "1", "0"], description: "A parameter without a value means true"}
     Duration: {type: string, pattern: "^([1-9][0-9]{0,4}ms|[1-9][0-9]{0,2}s?|[1-9]m)?$", description: "`500ms`, `5s` or `2m`, up to ten minutes"}
-    Index: {anyOf: [{type: integer, minimum: 0, maximum: 18446744073709551615}, {type: string, maxLength: 0}], description: Without a value it counts as missing}
+    Index: {anyOf: [{type: integer, minimum: 0, maximum: 18446744073709551615}, {type: string, maxLength: 0}], description: An empty value is ignored}
     Error:
       type: object
       required: [Error]
-      properties: {Error: {type: string, description: What is wrong, and what to do}}
+      properties: {Error: {type: string, description: The error message}}
     Member:
       type: object
       required: [Name, Addr, Port, Tags, Status, ProtocolMin, ProtocolMax, ProtocolCur, DelegateMin, DelegateMax, DelegateCur]
@@ -302,9 +302,9 @@ components:
         DelegateMin: {type: integer}
         DelegateMax: {type: integer}
         DelegateCur: {type: integer}
-        StatusSeconds: {type: integer, description: "For how long the member has had its status"}
-        StatusFrom: {type: string, description: The member that reported it}
-        StatusWhy: {type: string, description: "Why it failed, as far as this agent knows: a clause about \"it\""}
+        StatusSeconds: {type: integer, description: "How long the member has had its current status"}
+        StatusFrom: {type: string, description: The member that reported the status}
+        StatusWhy: {type: string, description: "The likely cause of the failure, as a human-readable phrase"}
     Coordinate:
       type: object
       required: [Adjustment, Error, Height, Vec]
@@ -319,5 +319,5 @@ components:
       properties:
         Name: {type: string}
         Payload: {type: string, format: byte}
-        Text: {type: string, description: The payload, if it is text}
+        Text: {type: string, description: "The payload as a string, if it is valid UTF-8"}
         Coalesce: {type: boolean}

@@ -1,5 +1,5 @@
-//! A node of a [HashiCorp Serf](https://www.serf.io) cluster in your program: it knows who is alive, and sends and gets
-//! events and queries. Everything runs on one thread, without an async runtime.
+//! Cluster membership, failure detection, and cluster-wide events and queries, compatible with
+//! [HashiCorp Serf](https://github.com/hashicorp/serf). A node runs on a single thread, without an async runtime.
 //!
 //! ```no_run
 //! use serfling::node::{NodeEvent, Server};
@@ -18,17 +18,17 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! | you want | take | features |
+//! | To | Use | Features |
 //! |---|---|---|
-//! | to talk to an agent | `client::Client` | `client` |
-//! | a node of a Serf cluster | `node::Server::serf` | `serf`, `reactor` |
-//! | Serf's RPC in front of a cluster of your own | `node::Server::new`, `cluster::Cluster` | `reactor` |
-//! | the HTTP API as well | `http` | `http` |
-//! | the same without sockets and clock | `node::Node` | `rpc` |
-//! | members by name over DNS | `dns` | `dns`, `reactor` |
-//! | a protocol without sockets and clock | `gossip`, `serf`, `mdns` | the same |
+//! | Talk to a running agent | `client::Client` | `client` |
+//! | Run a cluster node | `node::Server::serf` | `serf`, `reactor` |
+//! | Serve Serf's RPC from a custom backend | `node::Server::new`, `cluster::Cluster` | `reactor` |
+//! | Add the HTTP API | `http` | `http` |
+//! | Add the DNS server | `dns` | `dns`, `reactor` |
+//! | Supply your own sockets and clock | `node::Node` | `rpc` |
+//! | Use a sans-I/O protocol core directly | `gossip`, `serf`, `mdns` | `gossip`, `serf`, `mdns` |
 //!
-//! `default` is the whole agent, so set `default-features = false`. `docs/embedding.md` has a section for each use.
+//! The default features build the complete agent, so set `default-features = false`. See `docs/embedding.md` for a guide.
 //!
 //! # Architecture
 //!

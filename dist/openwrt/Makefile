@@ -1,9 +1,9 @@
-# A package for OpenWrt's build system, with its feed "packages": copy this folder to feeds/packages/net/serfling, and put the source
-# into the build system's folder dl. In a clone of serfling:
+# Package definition for the OpenWrt build system. It requires the "packages" feed. Copy this directory to
+# feeds/packages/net/serfling, then create a source archive in the build system's dl directory. From a clone of serfling:
 #
 #   git archive --prefix=serfling-0.1.0/ -o OPENWRT/dl/serfling-0.1.0.tar.gz HEAD
 #
-# Then `make package/serfling/check FIXUP=1` sets PKG_HASH. A publisher of the archive adds its address as PKG_SOURCE_URL.
+# Run `make package/serfling/check FIXUP=1` to set PKG_HASH. If you publish the archive, add its URL as PKG_SOURCE_URL.
 
 include $(TOPDIR)/rules.mk
 
@@ -20,7 +20,7 @@ PKG_LICENSE_FILES:=LICENSE
 PKG_BUILD_DEPENDS:=rust/host
 PKG_BUILD_PARALLEL:=1
 
-# Without load generator, live view, HTTP and multicast DNS.
+# Omits bench, top, the HTTP API and multicast DNS.
 RUST_PKG_FEATURES:=cli,dns
 
 include $(INCLUDE_DIR)/package.mk
@@ -29,13 +29,13 @@ include ../../lang/rust/rust-package.mk
 define Package/serfling
   SECTION:=net
   CATEGORY:=Network
-  TITLE:=Small agent for HashiCorp Serf clusters
+  TITLE:=Serf-compatible cluster membership agent
   DEPENDS:=$(RUST_ARCH_DEPENDS)
 endef
 
 define Package/serfling/description
-  A node of Serf clusters: membership, failure detection, events and queries by
-  gossip, in one thread and a few MiB.
+  Decentralized cluster membership, failure detection, events and queries.
+  serfling is a lightweight replacement for the HashiCorp Serf agent.
 endef
 
 define Package/serfling/conffiles

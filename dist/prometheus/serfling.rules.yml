@@ -1,48 +1,49 @@
-# Alerts for clusters of serfling agents. Each agent reports its own view, so most rules compare several.
+# Prometheus alert rules for serfling. Each agent reports its own view of the cluster, so the membership rules aggregate
+# across agents.
 groups:
   - name: serfling
     rules:
       - alert: SerflingMemberFailed
-        # More than half of the agents that know the member say so.
+        # Fires when a majority of the agents that know the member report it as down.
         expr: avg by (member) (serfling_member_up) < 0.5
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.member }} has failed"
-          description: "`serfling why {{ $labels.member }}` says why. If it is gone for good: serfling force-leave {{ $labels.member }}"
+          description: "Run `serfling why {{ $labels.member }}` to find the cause. If the node is not coming back, run `serfling force-leave {{ $labels.member }}`."
       - alert: SerflingViewsDiffer
         expr: max(serfling_members{status="alive"}) - min(serfling_members{status="alive"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Agents see different numbers of living members
-          description: "The network may be split: run `serfling reachability`, and look at the agent with the fewest members."
+          summary: Agents disagree on the number of live members
+          description: "The network may be partitioned. Run `serfling reachability`, and check the agent that sees the fewest members."
       - alert: SerflingOutage
         expr: serfling_gossip_outage == 1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} lost many members at once"
-          description: The network around this agent is the likely cause.
+          description: The likely cause is a network problem near this agent.
       - alert: SerflingUnhealthy
         expr: serfling_serf_health_score > 2
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is slow or loses packets"
-          description: "It misses answers to its probes: check its processor, memory and network."
+          summary: "{{ $labels.instance }} is overloaded or losing packets"
+          description: "The agent is missing acks to its probes. Check the machine's CPU, memory and network."
       - alert: SerflingRecordsDropped
         expr: increase(serfling_rpc_dropped_total[5m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "A client of {{ $labels.instance }} does not read its events"
-          description: "`serfling info` lists clients with their queues."
+          summary: "A client of {{ $labels.instance }} is too slow and is losing events"
+          description: "Run `serfling info` and check the rpc_clients section to identify the client."
       - alert: SerflingHandlersFail
         expr: increase(serfling_handlers_failed_total[15m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "Event handlers of {{ $labels.instance }} fail"
-          description: Its log says which command, and why.
+          summary: "Event handlers are failing on {{ $labels.instance }}"
+          description: The agent's log shows the command and its output.
       - alert: SerflingQueueDrops
         expr: increase(serfling_gossip_queue_drops_total[5m]) > 0
         labels: {severity: warning}

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Event handler: runs the program that is called like the event, if there is one, in the folder HANDLERS.
+# An event handler that dispatches each event to an executable with the same name in the directory $HANDLERS, if one exists.
 #
 #   HANDLERS=/etc/serfling/handlers serfling agent -event-handler=/etc/serfling/router.sh
 #
@@ -7,7 +7,7 @@
 #   /etc/serfling/handlers/user-deploy
 #   /etc/serfling/handlers/query-uptime
 #
-# So handlers come, change and go without a word to the agent. What the program prints answers a query.
+# This lets you add, change and remove handlers without reloading the agent. For a query, the executable's output is the response.
 set -eu
 
 case $SERF_EVENT in
@@ -16,10 +16,10 @@ case $SERF_EVENT in
   *) event=$SERF_EVENT ;;
 esac
 
-# Anybody in the cluster may choose the name of an event.
+# Event names are untrusted input, so prevent path traversal.
 case $event in
   */*)
-    echo "no handler can be called $event" >&2
+    echo "invalid handler name: $event" >&2
     exit 1
     ;;
 esac

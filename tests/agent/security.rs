@@ -1,4 +1,4 @@
-//! The claims of `SECURITY.md` that need a whole agent: access without a key, and the secrecy of keys.
+//! The claims of `tests/security-claims.md` that need a whole agent: access without a key, and the secrecy of keys.
 
 use std::fs::File;
 use std::net::UdpSocket;

@@ -11,7 +11,10 @@ const INTRODUCTION: &str = "\
 
 <!-- Generated from the table in src/agent/config/table.rs by tests/repository/configuration_page.rs. -->
 
-A typical node, in `/etc/serfling/agent.json`:
+You configure the agent with JSON files, command-line flags, or both. Every option has a default, so `serfling agent` also
+runs with no configuration at all.
+
+Here is a typical `/etc/serfling/agent.json`:
 
 ```json
 {
@@ -23,23 +26,34 @@ A typical node, in `/etc/serfling/agent.json`:
 }
 ```
 
-Its keys, in `/etc/serfling/secrets.json`, which only root can read:
+Keep secrets in `/etc/serfling/secrets.json`, which only root can read. Generate your own encryption key with
+`serfling keygen`:
 
 ```json
 {
   \"encrypt_key\": \"pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=\",
-  \"rpc_auth\": \"a long password\"
+  \"rpc_auth\": \"a long random token\"
 }
 ```
 
-`serfling agent` reads JSON files (`-config-file`), all `*.json` files of a folder (`-config-dir`), and flags. Flags override files, and later files override
-earlier ones. Lists are appended and objects merged. `serfling agent -check` with the same arguments lists every mistake, and names files of the folder that are
-not read.
+## Loading and precedence
 
-- An empty string, `0` and `false` mean \"not set\", except where the default is `true`.
-- Durations are written as in Go: `500ms`, `30s`, `1h30m`. An address is `host:port`, and the port may be left out.
-- A key with a dot belongs to an object: `mdns.interface` is the key `interface` of `mdns`.
-- Keys with a version in the last column are new in serfling; Serf has the others.
+`-config-file` loads one file, and `-config-dir` loads all `*.json` files in a directory, in alphabetical order. You can
+repeat both flags. Later files override earlier ones, and flags override files. Lists, such as `retry_join`, are
+concatenated instead, and objects, such as `tags`, are merged.
+
+To validate a configuration without starting the agent, add `-check`. It reports every error, and lists any files in the
+configuration directory that would be ignored.
+
+## Value formats
+
+- **Durations** are strings with a unit, such as `500ms`, `30s` or `1h30m`.
+- **Addresses** have the form `host:port`. If you omit the port, the option's default port is used.
+- **Empty values** (`\"\"`, `0` and `false`) leave an option unset, so they don't override an earlier file. The exception is
+  that `false` disables an option whose default is `true`.
+- **Dotted names** refer to nested objects: `mdns.interface` is written as `{\"mdns\": {\"interface\": \"eth0\"}}`.
+
+In the tables below, options with a version in the last column were added by serfling. Serf supports all the others.
 ";
 
 #[test]

@@ -21,7 +21,6 @@ const SHELLS: [(&str, &str); 6] = [
 ];
 
 const README: &str = include_str!("../../README.md");
-const OPERATING: &str = include_str!("../../docs/operating.md");
 const DNS: &str = include_str!("../../docs/dns.md");
 
 /// The shell blocks of a text.
@@ -59,8 +58,8 @@ fn shell(
 /// All pages for people, with their paths.
 fn pages() -> Vec<(PathBuf, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let folders =
-        ["", "docs", "benches"].map(|folder| std::fs::read_dir(root.join(folder)).unwrap());
+    let folders = ["", "docs", "benches", "tests"]
+        .map(|folder| std::fs::read_dir(root.join(folder)).unwrap());
     let files = folders
         .into_iter()
         .flatten()
@@ -124,11 +123,11 @@ fn every_link_leads_somewhere() {
 #[test]
 fn the_cluster_of_three_works_in_every_shell() {
     // People have time to repeat a command that comes too soon on a busy machine.
-    let block = blocks(OPERATING, "A cluster of three")[0];
+    let block = blocks(README, "Try a three-node cluster").concat();
     let patient = block
         .replace(" -wait=3", " -wait=3 -timeout=60s")
         .replace("-timeout=1s", "-timeout=8s");
-    assert_eq!(patient.matches(" -timeout=").count(), 2);
+    assert_eq!(patient.matches(" -timeout=").count(), 3);
     let patient = &*patient;
     std::thread::scope(|scope| {
         for shell in SHELLS {
@@ -143,13 +142,19 @@ fn a_cluster_of_three_works((program, flags): (&str, &str), block: &str) {
     let said = String::from_utf8_lossy(&output.stdout);
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{program} {flags}: {said}{errors}");
-    assert_eq!(errors, "", "{program} {flags}");
+    // Some shells report the agent that the tutorial kills.
+    let is_expected = |line: &str| line.contains("Killed");
+    assert!(
+        errors.lines().all(is_expected),
+        "{program} {flags}: {errors}"
+    );
     for node in ["one ", "two ", "three "] {
         let member = said.lines().find(|line| line.starts_with(node));
         assert!(member.is_some_and(|line| line.contains("alive")), "{said}");
     }
     assert!(said.contains("Response from 'two': "), "{said}");
-    assert!(said.contains("\ndeploying v1.2.3\n"), "{said}");
+    assert!(said.contains("\nv1.2.3\n"), "{said}");
+    assert!(said.contains("\nthree  127.0.0.1:7948  failed"), "{said}");
     assert!(
         !said.contains("==>"),
         "no agent's banner is in between: {said}"
@@ -159,7 +164,7 @@ fn a_cluster_of_three_works((program, flags): (&str, &str), block: &str) {
 #[test]
 fn the_cluster_of_three_ends_by_itself_without_the_program() {
     let (namespace, folder) = (Namespace::new(), tempfile::tempdir().unwrap());
-    let block = blocks(OPERATING, "A cluster of three")[0];
+    let block = blocks(README, "Try a three-node cluster")[0];
     let output = shell(
         &namespace,
         ("dash", "-ec"),
@@ -176,11 +181,7 @@ fn the_readme_s_first_commands_work() {
     // `tests/scripts/fresh` runs these two.
     let all: Vec<_> = shell_blocks(README).map(str::trim).collect();
     let first = "cargo run --release -- agent -http-addr=127.0.0.1";
-    assert_eq!(
-        (all.first(), all.last()),
-        (Some(&first), Some(&"tests/run"))
-    );
-    let blocks = blocks(README, "Try it");
+    assert_eq!(all[..2], [first, "tests/run"]);
     let (namespace, folder) = (Namespace::new(), tempfile::tempdir().unwrap());
     let log = std::fs::File::create(folder.path().join("log")).unwrap();
     let mut command = namespace.command(&[
@@ -199,7 +200,7 @@ fn the_readme_s_first_commands_work() {
         &path(),
     );
     // The last command needs a terminal and has its own tests.
-    let (_, commands) = blocks[0].split_once("\n").unwrap();
+    let (_, commands) = all[2].split_once("\n").unwrap();
     let (commands, _) = commands.split_once("serfling top").unwrap();
     let output = shell(
         &namespace,
@@ -248,7 +249,7 @@ fn two_machines_are_a_cluster() {
                 start -node=one -bind=10.0.0.1
             }"#;
         let key = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=";
-        let block = blocks(README, "Two machines")[0].replace("KEY", key);
+        let block = blocks(README, "Connect two machines")[0].replace("KEY", key);
         let text = format!("{setup}\n{block}\ntouch joined; wait");
         let mut command = namespace.command(&["dash", "-ec", &text]);
         command
@@ -311,12 +312,9 @@ sudo() { \"$@\"; }
 #[test]
 fn requests_comparisons_and_load_tests_work_as_written() {
     needs::program("curl");
-    let requests = blocks(include_str!("../../docs/http.md"), "Requests")[0];
+    let requests = blocks(include_str!("../../docs/http.md"), "Examples")[0];
     let load: Vec<_> = shell_blocks(include_str!("../../docs/bench.md")).collect();
-    let views = blocks(
-        include_str!("../../docs/upgrade.md"),
-        "Compare a node before and after",
-    )[0];
+    let views = blocks(include_str!("../../docs/upgrade.md"), "Verify a node")[0];
     for (block, expected) in [
         (requests, "event: done"),
         (load[0], "answered_per_second"),
@@ -340,7 +338,11 @@ fn requests_comparisons_and_load_tests_work_as_written() {
 
 /// The blocks of commands on each page, and who runs them. A new block needs somebody too.
 const RUNNERS: &[(&str, usize, &str)] = &[
-    ("README.md", 5, "tests/scripts/machines tests/scripts/fresh"),
+    (
+        "README.md",
+        9,
+        "tests/repository/documentation.rs tests/scripts/machines tests/scripts/fresh",
+    ),
     ("CONTRIBUTING.md", 1, "tests/run"),
     ("docs/bench.md", 2, "tests/repository/documentation.rs"),
     (
@@ -348,17 +350,14 @@ const RUNNERS: &[(&str, usize, &str)] = &[
         4,
         "tests/repository/documentation.rs tests/rpc/other_programs.rs tests/scripts/machines",
     ),
+    ("docs/handlers.md", 1, "tests/scripts/machines"),
     ("docs/http.md", 2, "tests/repository/documentation.rs"),
     (
         "docs/install.md",
         6,
         "tests/scripts/machines tests/scripts/container",
     ),
-    (
-        "docs/operating.md",
-        5,
-        "tests/repository/documentation.rs tests/scripts/machines",
-    ),
+    ("docs/operating.md", 3, "tests/scripts/machines"),
     ("docs/performance.md", 1, "benches/README.md"),
     (
         "docs/upgrade.md",

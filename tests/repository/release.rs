@@ -18,7 +18,7 @@ fn machines() -> Vec<Vec<&'static str>> {
 #[test]
 fn the_documentation_names_every_file_of_a_release() {
     let page = include_str!("../../docs/install.md");
-    let (_, section) = page.split_once("\n## Files of a release\n").unwrap();
+    let (_, section) = page.split_once("\n## Install from a release\n").unwrap();
     let section = section.split("\n## ").next().unwrap();
     let offered: BTreeSet<_> = section
         .split('`')

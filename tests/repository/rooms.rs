@@ -179,11 +179,11 @@ fn a_contributor_finds_the_files() {
     assert!(count > 30, "{count}");
 }
 
-/// The tests that SECURITY.md names for its claims are there.
+/// Every test that `tests/security-claims.md` cites exists.
 #[test]
 fn each_claim_about_security_has_its_test() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let text = std::fs::read_to_string(root.join("SECURITY.md")).unwrap();
+    let text = std::fs::read_to_string(root.join("tests/security-claims.md")).unwrap();
     let (mut code, mut folders) = (String::new(), vec![source(), root.join("tests")]);
     while let Some(folder) = folders.pop() {
         for entry in std::fs::read_dir(folder).unwrap() {

@@ -217,7 +217,7 @@ fn on_machines(test: &str, programs: &[&str], script: &str) {
 
 #[test]
 fn etcd_finds_its_members() {
-    let (_, recipe) = DNS.split_once("\n## For etcd\n").unwrap();
+    let (_, recipe) = DNS.split_once("\n## Use with etcd\n").unwrap();
     let recipe = block(recipe, "```sh\n");
     let start = |number: u32| {
         let recipe = recipe.replace("db1", &format!("db{number}"));
