@@ -55,7 +55,7 @@ const WORK: [(&str, fn()); 14] = [
     ("session-members-of-1000", || {
         requests(1000, message::Command::Members)
     }),
-    ("session-stats", || requests(1, message::Command::Stats)),
+    ("serf-stats", stats),
     ("session-get-coordinate", coordinate),
     ("session-members-filtered", members_filtered),
     ("session-members-filtered-cold", members_filtered_cold),
@@ -167,6 +167,23 @@ fn ask_each(members: usize, rounds: &[Vec<u8>]) {
 
 fn requests(members: usize, command: message::Command) {
     ask(members, &node::request::<()>(command, None));
+}
+
+/// `stats` of a gossiping node. The clock advances between requests, because requests of the same instant share one response.
+fn stats() {
+    let (mut node, start) = serf();
+    let id = node::client(&mut node, start);
+    let request = node::request::<()>(message::Command::Stats, None);
+    let (mut taken, mut gathered) = (0, Gathered::default());
+    measured(&mut || {
+        for round in 0..ROUNDS {
+            let now = start + Duration::from_micros(round as u64);
+            node.handle_bytes(now, id, &request);
+            node.handle_ready(now);
+            taken += node::take(&mut node, id, &mut gathered);
+        }
+    });
+    assert!(taken > ROUNDS * 1000, "every request is answered");
 }
 
 fn coordinate() {

@@ -145,17 +145,45 @@ impl Start {
     }
 }
 
+/// The values that come from the operating system. They are cached, because the system calls would dominate the cost of `stats`.
+#[derive(Clone, Copy)]
+struct ProcessSample {
+    taken_at: Instant,
+    cpu_time: Option<Duration>,
+    descriptor_limit: Option<u64>,
+    /// In seconds since the Unix epoch.
+    start_time: u64,
+}
+
+impl ProcessSample {
+    const MAX_AGE: Duration = Duration::from_millis(1);
+
+    fn take(start: &Start) -> Self {
+        Self {
+            taken_at: Instant::now(),
+            cpu_time: processor_time(),
+            descriptor_limit: descriptor_limit(),
+            start_time: start.seconds(local_time().timestamp().as_second(), machine_time()),
+        }
+    }
+}
+
 /// The metrics of the process. `start_time` is in seconds since 1970; `cpu_millis` is the processor time so far.
 pub(super) fn process(log: &'static LogControl, config: &Config) -> ProcessFigures {
     let domain = config.dns_domain.trim_end_matches('.').to_ascii_lowercase();
     let domain = config.dns_addr.as_ref().map(|_| domain);
     let start = Start::now();
+    let last_sample = Cell::new(ProcessSample::take(&start));
     Box::new(move |visit| {
-        if let Some(time) = processor_time() {
+        if last_sample.get().taken_at.elapsed() >= ProcessSample::MAX_AGE {
+            last_sample.set(ProcessSample::take(&start));
+        }
+        let sample = last_sample.get();
+        if let Some(time) = sample.cpu_time {
             let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
             visit("cpu_millis", millis.into());
         }
-        if let Some(limit) = descriptor_limit() {
+        if let Some(limit) = sample.descriptor_limit {
             visit("descriptor_limit", limit.into());
         }
         if let Some(domain) = &domain {
@@ -165,8 +193,7 @@ pub(super) fn process(log: &'static LogControl, config: &Config) -> ProcessFigur
         visit("log_lines_left_out", log.ring.left_out().into());
         visit("log_lines_lost", lost.into());
         visit("log_lines_lost_syslog", lost_syslog.into());
-        let now = local_time().timestamp().as_second();
-        visit("start_time", start.seconds(now, machine_time()).into());
+        visit("start_time", sample.start_time.into());
         visit("version", StatValue::Text(env!("CARGO_PKG_VERSION")));
     })
 }

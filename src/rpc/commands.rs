@@ -29,7 +29,9 @@ use crate::wire::rpc::{
 
 const AUTH_INVALID: &str = "Invalid authentication token";
 /// Usual size of the response to `stats`, in bytes.
-const STATS_BYTES: usize = 1024;
+const STATS_BYTES: usize = 4096;
+/// The MessagePack marker of a string of up to 31 bytes, whose low bits hold the length.
+const FIXSTR: u8 = 0xa0;
 
 impl Rpc {
     /// Handles the header of a request, and carries out requests without a body.
@@ -275,32 +277,48 @@ impl Rpc {
     }
 }
 
-/// The body of the response to `stats`.
+/// Encodes the body of the response to `stats`.
 fn encode_stats<C: Cluster>(sessions: &Sessions, cluster: &C) -> Vec<u8> {
     let mut out = Vec::with_capacity(STATS_BYTES);
     // Writing to a vector cannot fail, here and below.
     let _ = rmp::encode::write_map_len(&mut out, SECTIONS.len() as u32);
     for name in SECTIONS {
-        let _ = rmp::encode::write_str(&mut out, name);
-        let (start, mut count) = (out.len(), 0);
+        push_str(&mut out, name);
+        // The number of entries is only known afterwards. Most sections need a header of one byte.
+        let (header_at, mut count) = (out.len(), 0);
+        out.push(0);
         sessions.show_section(cluster, name, &mut |key, value| {
             count += 1;
-            let _ = rmp::encode::write_str(&mut out, key);
-            let mut digits = itoa::Buffer::new();
-            let text = match value {
-                StatValue::Count(count) => digits.format(count),
-                StatValue::Flag(true) => "true",
-                StatValue::Flag(false) => "false",
-                StatValue::Text(text) => text,
-            };
-            let _ = rmp::encode::write_str(&mut out, text);
+            push_str(&mut out, key);
+            match value {
+                // Most counters are zero.
+                StatValue::Count(digit @ 0..10) => {
+                    out.extend_from_slice(&[FIXSTR | 1, b'0' + digit as u8]);
+                }
+                StatValue::Count(count) => push_str(&mut out, itoa::Buffer::new().format(count)),
+                StatValue::Flag(flag) => push_str(&mut out, if flag { "true" } else { "false" }),
+                StatValue::Text(text) => push_str(&mut out, text),
+            }
         });
-        // The number of values is known after the last one.
-        let mut head = Vec::new();
-        let _ = rmp::encode::write_map_len(&mut head, count);
-        out.splice(start..start, head);
+        if count < 16 {
+            out[header_at] = rmp::Marker::FixMap(count as u8).to_u8();
+        } else {
+            let mut header = Vec::new();
+            let _ = rmp::encode::write_map_len(&mut header, count);
+            out.splice(header_at..=header_at, header);
+        }
     }
     out
+}
+
+/// Appends a MessagePack string. `stats` has some 300 short strings, for which rmp's generic writer takes several times as long.
+fn push_str(out: &mut Vec<u8>, text: &str) {
+    if text.len() < 32 {
+        out.push(FIXSTR | text.len() as u8);
+        out.extend_from_slice(text.as_bytes());
+    } else {
+        let _ = rmp::encode::write_str(out, text);
+    }
 }
 
 /// Applies the changes of a request to this node's tags. A tag that is both set and deleted is set.
