@@ -46,7 +46,7 @@ fn main() {
         .skip(1)
         .filter(|argument| argument != "--bench")
         .collect();
-    machine::describe();
+    println!("{}", machine::description());
     println!(
         "Times in ms. Nodes were left alone for {} to {} ms before each measurement.\n",
         REST_MILLIS.start, REST_MILLIS.end

@@ -1,35 +1,36 @@
-//! The requests of a run, and the answers and records as they are read.
+//! Request templates, and parsers for responses and records.
 //!
-//! Messages are checked without decoding them where there may be millions.
+//! The generator must cost less per message than the agent. Requests are therefore encoded once and patched, and the parsers
+//! compare bytes with the expected encoding before they fall back to a MessagePack decoder.
 
 use serde::Serialize;
 
-use super::{Plan, Workload};
+use super::plan::{Plan, Workload};
 use crate::client::{ClientError, Result, decode};
 use crate::util::msgpack::frame::Scanner;
 use crate::wire::encode::HEADER_WITHOUT_ERROR;
 use crate::wire::rpc::{
     Command, CoordinateRequest, EventRequest, HandshakeRequest, JoinRequest,
     MembersFilteredRequest, PROTOCOL_VERSION, Pairs, Payload, QueryRequest, RespondRequest,
-    ResponseHeader, TagsRequest, Text, push_request,
+    ResponseHeader, TagsRequest, Text, UserEventRecord, push_request,
 };
 
 /// The name of all events, queries and tags of a run.
 pub(super) const NAME: &str = "serfling-bench";
-/// Longest answer, in bytes: enough for some hundred thousand members.
+/// Maximum size of a response: enough for several hundred thousand members.
 const MESSAGE_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// The record of an event up to its Lamport time.
-const EVENT_START: &[u8] = b"\x85\xa8Coalesce\xc2\xa5Event\xa4user\xa5LTime";
+/// The constant parts of an event record, before and after its Lamport time.
+const EVENT_PREFIX: &[u8] = b"\x85\xa8Coalesce\xc2\xa5Event\xa4user\xa5LTime";
+const EVENT_INFIX: &[u8] = b"\xa4Name\xaeserfling-bench\xa7Payload";
 
-/// An encoded request with a place for its number.
+/// An encoded request whose `Seq` is filled in for each use.
 #[derive(Debug, Clone)]
 pub struct Request {
-    /// The request, with the largest number.
+    /// The encoded request.
     pub bytes: Vec<u8>,
-    /// Position of the number, which has four bytes.
+    /// Offset of the four bytes of `Seq`.
     pub seq_at: usize,
-    /// Whether the answer has a body.
-    is_answered_with_body: bool,
+    response_has_body: bool,
 }
 
 impl Request {
@@ -40,7 +41,7 @@ impl Request {
         Self {
             bytes,
             seq_at: header.len() - size_of::<u32>(),
-            is_answered_with_body: command.response_has_body(),
+            response_has_body: command.response_has_body(),
         }
     }
 
@@ -78,7 +79,7 @@ impl Request {
                 let body = QueryRequest {
                     name,
                     payload,
-                    timeout: 1_000_000_000,
+                    timeout: plan.query_timeout.as_nanos().try_into().unwrap_or(i64::MAX),
                     ..QueryRequest::default()
                 };
                 Self::new(Command::Query, Some(&body))
@@ -91,7 +92,7 @@ impl Request {
                 Self::new(Command::Tags, Some(&body))
             }
             Workload::Join => {
-                // No program listens on the first port, which belongs to a service that is not in use.
+                // Port 1 is assigned to an obsolete service, so nothing listens there.
                 let address = plan.join.as_deref().unwrap_or("127.0.0.1:1");
                 let body = JoinRequest {
                     existing: vec![Text::new(address)],
@@ -107,33 +108,66 @@ impl Request {
         }
     }
 
-    /// The answer to a query.
-    pub(super) fn answer(id: u64, payload_bytes: usize) -> Self {
-        let payload = vec![b'x'; payload_bytes];
-        let payload = Payload::unless_empty(&payload);
+    /// The response to a query.
+    pub(super) fn respond(id: u64, payload: &[u8]) -> Self {
+        let payload = Payload::unless_empty(payload);
         Self::new(Command::Respond, Some(&RespondRequest { id, payload }))
     }
 
-    /// Appends the request with this number.
+    /// Appends the request with this `Seq`.
     pub(super) fn push(&self, seq: u32, out: &mut Vec<u8>) {
         let at = out.len() + self.seq_at;
         out.extend_from_slice(&self.bytes);
-        if let Some(place) = out.get_mut(at..at + size_of::<u32>()) {
-            place.copy_from_slice(&seq.to_be_bytes());
-        }
+        out[at..at + size_of::<u32>()].copy_from_slice(&seq.to_be_bytes());
     }
 }
 
-/// A workload of the run's mix.
+/// The first bytes of an event's payload, which identify the event to subscribers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Stamp {
+    /// Distinguishes this run from earlier and concurrent ones.
+    pub(super) run: u32,
+    /// The index of the client that sent the event.
+    pub(super) client: u32,
+    /// The event's sequence number at that client.
+    pub(super) number: u32,
+    /// When the event was due, in nanoseconds since the start of the run.
+    pub(super) due: u64,
+}
+
+impl Stamp {
+    pub(super) const BYTES: usize = 20;
+
+    /// Overwrites the start of a payload, which must have at least [`Self::BYTES`] bytes.
+    pub(super) fn write(self, payload: &mut [u8]) {
+        payload[..4].copy_from_slice(&self.run.to_be_bytes());
+        payload[4..8].copy_from_slice(&self.client.to_be_bytes());
+        payload[8..12].copy_from_slice(&self.number.to_be_bytes());
+        payload[12..Self::BYTES].copy_from_slice(&self.due.to_be_bytes());
+    }
+
+    fn read(payload: &[u8]) -> Option<Self> {
+        let (run, rest) = payload.split_first_chunk()?;
+        let (client, rest) = rest.split_first_chunk()?;
+        let (number, rest) = rest.split_first_chunk()?;
+        Some(Self {
+            run: u32::from_be_bytes(*run),
+            client: u32::from_be_bytes(*client),
+            number: u32::from_be_bytes(*number),
+            due: u64::from_be_bytes(*rest.first_chunk()?),
+        })
+    }
+}
+
+/// The encoder and response parser for one workload of the mix.
 #[derive(Debug)]
-pub(super) struct Kind {
+pub(super) struct WorkloadCodec {
     pub(super) workload: Workload,
     pub(super) request: Request,
-    /// The body of the last answer.
     last_body: Vec<u8>,
 }
 
-impl Kind {
+impl WorkloadCodec {
     pub(super) fn new(plan: &Plan, workload: Workload) -> Self {
         Self {
             workload,
@@ -142,13 +176,13 @@ impl Kind {
         }
     }
 
-    /// Length of the body at the beginning of `bytes`; `None` if it is incomplete. One that begins like the last one has the
-    /// same length, as no MsgPack object is the beginning of another.
+    /// The length of the response body at the start of `bytes`; `None` if it is incomplete.
     pub(super) fn body_length(&mut self, bytes: &[u8]) -> Result<Option<usize>> {
         let last = &mut self.last_body;
-        if !self.request.is_answered_with_body {
+        if !self.request.response_has_body {
             return Ok(Some(0));
         }
+        // MessagePack is prefix-free, so input that starts with the previous body contains exactly that body.
         if last.is_empty() || !bytes.starts_with(last) {
             let Some(length) = object_length(bytes)? else {
                 return Ok(None);
@@ -160,42 +194,54 @@ impl Kind {
     }
 }
 
-/// Reads the header at the beginning of `bytes`: its Seq, its error, and its length. `None` if it is incomplete. Those
-/// without an error, which are millions, begin with the same bytes.
-pub(super) fn read_header(bytes: &[u8]) -> Result<Option<(u64, Option<String>, usize)>> {
+/// The header of a response or record.
+#[derive(Debug)]
+pub(super) struct Header {
+    pub(super) seq: u64,
+    pub(super) error: Option<String>,
+    /// The encoded length, in bytes.
+    pub(super) length: usize,
+}
+
+/// Parses the header at the start of `bytes`; `None` if it is incomplete.
+pub(super) fn parse_header(bytes: &[u8]) -> Result<Option<Header>> {
     if let Some(mut rest) = bytes.strip_prefix(HEADER_WITHOUT_ERROR)
         && let Ok(seq) = rmp::decode::read_int(&mut rest)
     {
-        return Ok(Some((seq, None, bytes.len() - rest.len())));
+        let (error, length) = (None, bytes.len() - rest.len());
+        return Ok(Some(Header { seq, error, length }));
     }
     let Some(length) = object_length(bytes)? else {
         return Ok(None);
     };
-    let header: ResponseHeader<'_> = decode(bytes)?;
-    let error = Some(header.error.into_owned()).filter(|error| !error.is_empty());
-    Ok(Some((header.seq, error, length)))
+    let ResponseHeader { error, seq } = decode(bytes)?;
+    let error = Some(error.into_owned()).filter(|error| !error.is_empty());
+    Ok(Some(Header { seq, error, length }))
 }
 
-/// Length of an event's record; `None` if it is incomplete. The records of a run differ in length by their Lamport times
-/// alone; `without_time` is that of the rest.
-pub(super) fn event_length(
-    bytes: &[u8],
-    without_time: &mut Option<usize>,
-) -> Result<Option<usize>> {
-    let time_bytes = bytes.strip_prefix(EVENT_START).and_then(|time| {
-        let mut rest = time;
-        rmp::decode::read_int::<u64, _>(&mut rest).ok()?;
-        Some(time.len() - rest.len())
-    });
-    if let (Some(time), Some(others)) = (time_bytes, *without_time) {
-        return Ok(Some(time + others).filter(|length| *length <= bytes.len()));
+/// Parses the stream record at the start of `bytes`. Returns its length and its stamp, if it has one; `None` if it is incomplete.
+pub(super) fn parse_event(bytes: &[u8]) -> Result<Option<(usize, Option<Stamp>)>> {
+    if let Some((payload, rest)) = canonical_payload(bytes) {
+        return Ok(Some((bytes.len() - rest.len(), Stamp::read(payload))));
     }
-    let length = object_length(bytes)?;
-    *without_time = length.zip(time_bytes).map(|(length, time)| length - time);
-    Ok(length)
+    let Some(length) = object_length(bytes)? else {
+        return Ok(None);
+    };
+    let record = decode::<UserEventRecord<'_>>(bytes).ok();
+    let stamp = record.and_then(|record| Stamp::read(record.payload.0));
+    Ok(Some((length, stamp)))
 }
 
-/// Length of the object at the beginning of `bytes`; `None` if it is incomplete.
+/// The payload of an event record in Serf's exact encoding, and the bytes after the record.
+fn canonical_payload(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let mut rest = bytes.strip_prefix(EVENT_PREFIX)?;
+    rmp::decode::read_int::<u64, _>(&mut rest).ok()?;
+    rest = rest.strip_prefix(EVENT_INFIX)?;
+    let length = rmp::decode::read_bin_len(&mut rest).ok()?;
+    rest.split_at_checked(length as usize)
+}
+
+/// The length of the MessagePack object at the start of `bytes`; `None` if it is incomplete.
 pub(super) fn object_length(bytes: &[u8]) -> Result<Option<usize>> {
     let length = Scanner::new(MESSAGE_BYTES_MAX).scan(bytes);
     length.map_err(|error| ClientError::Protocol(error.to_string()))
@@ -204,20 +250,32 @@ pub(super) fn object_length(bytes: &[u8]) -> Result<Option<usize>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::Options;
+    use crate::model::UserEvent;
+    use crate::wire::encode::push_user_event;
 
     #[test]
-    fn what_a_workload_is_named_after_is_in_its_request() {
-        for (workload, word) in [
-            (Workload::Tags, "serfling-bench"),
-            (Workload::Event, "serfling-bench"),
-            (Workload::Query, "serfling-bench"),
-            (Workload::Join, "127.0.0.1"),
-        ] {
-            let plan = Plan::new(Options::new("127.0.0.1:7373".parse().unwrap()), workload);
-            let bytes = Request::of(&plan, workload).bytes;
-            let mut places = bytes.windows(word.len());
-            assert!(places.any(|place| place == word.as_bytes()), "{workload:?}");
+    fn stamp_is_read_from_canonical_and_other_records() {
+        let stamp = Stamp {
+            run: 1,
+            client: 2,
+            number: 3,
+            due: 4,
+        };
+        let mut payload = vec![0; 300];
+        stamp.write(&mut payload);
+        for coalesce in [false, true] {
+            let mut record = Vec::new();
+            let event = UserEvent {
+                ltime: 70_000,
+                name: NAME.to_owned(),
+                payload: payload.clone(),
+                coalesce,
+            };
+            push_user_event(&mut record, &event);
+            assert_eq!(canonical_payload(&record).is_some(), !coalesce);
+            let parsed = parse_event(&record).unwrap();
+            assert_eq!(parsed, Some((record.len(), Some(stamp))));
+            assert_eq!(parse_event(&record[..record.len() - 1]).unwrap(), None);
         }
     }
 }

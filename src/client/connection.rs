@@ -28,7 +28,7 @@ const READ_WAIT_MIN: Duration = Duration::from_millis(1);
 /// How long a call may go on reading after its deadline, to take what has arrived by then.
 const GRACE: Duration = Duration::from_secs(1);
 /// These errors have no body, whatever the command.
-const ERRORS_WITHOUT_BODY: [&str; 3] = [
+pub(crate) const ERRORS_WITHOUT_BODY: [&str; 3] = [
     "Authentication required",
     "Handshake required",
     "Unsupported command",

@@ -63,6 +63,8 @@ use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 
+#[cfg(feature = "bench")]
+pub(crate) use self::connection::ERRORS_WITHOUT_BODY;
 use self::connection::{Message, Open};
 #[cfg(feature = "bench")]
 pub(crate) use self::socket::Socket as AgentSocket;

@@ -1,4 +1,6 @@
-//! Runs `serfling bench` against both kinds of agents: small loads, their reports, and errors.
+//! Runs `serfling bench` against serfling and Serf agents. `faults` runs it against a fake agent with known behavior.
+
+mod faults;
 
 use std::io::Write;
 use std::net::TcpListener;
@@ -30,7 +32,10 @@ fn address(agent: &Agent) -> String {
 fn report(address: &str, arguments: &[&str]) -> Value {
     let output = bench(address, &[&["-format=json"], arguments].concat());
     assert!(output.status.success(), "{arguments:?}: {output:?}");
-    assert!(output.stderr.is_empty(), "{output:?}");
+    // A busy machine causes warnings.
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let is_warning = |line: &str| line.starts_with("Warning: ");
+    assert!(stderr.lines().all(is_warning), "{output:?}");
     serde_json::from_slice(&output.stdout).expect("JSON")
 }
 
@@ -145,6 +150,38 @@ fn workloads_are_mixed_and_the_log_is_followed() {
 }
 
 #[test]
+fn events_and_queries_are_measured_across_agents() {
+    for kind in Kind::BOTH {
+        let agents = ["a", "b"].map(|name| Agent::start(kind, &[&format!("-node={name}")]));
+        let [first, second] = &agents;
+        let seed = format!("127.0.0.1:{}", first.gossip_port);
+        second.connect().join(&[seed], false).expect("a join");
+        wait_for("both agents know each other", || {
+            first.connect().members().expect("members").len() == 2
+        });
+        let (first, second) = (address(first), address(second));
+        let load = [
+            &format!("-send={second}"),
+            &format!("-listen={first},{second}"),
+            "-threads=2",
+            "-rate=20",
+            "-requests=20",
+        ];
+        let events = report(&first, &load);
+        let (delivered, lost) = (count(&events, "delivered"), count(&events, "lost"));
+        assert_eq!(delivered + lost, 40, "{kind:?}: {events}");
+        // Each sender delivers its own events, so anything above 20 has crossed the network.
+        assert!(delivered > 20, "{kind:?}: {events}");
+        assert!(lost == 0 || kind == Kind::Reference, "{events}");
+
+        let options = ["-query-timeout=5s", "query"];
+        let queries = report(&first, &[&load[..], &options].concat());
+        let (answered, lost) = (count(&queries, "answered"), count(&queries, "lost"));
+        assert!(answered > 0 && answered + lost >= 20, "{kind:?}: {queries}");
+    }
+}
+
+#[test]
 fn joins_reach_the_given_agent_or_fail() {
     let (agent, other) = (
         Agent::start(Kind::Serfling, &[]),
@@ -255,19 +292,26 @@ fn it_fails_with_a_reason() {
             "unknown workload `nonsense`, expected one of `members`, ",
         ),
         (&["members", "stats"], "Too many command line arguments."),
-        (&["members:x"], "invalid share \"x\": write NAME:NUMBER"),
-        (&["members,idle"], "connect and idle can't be mixed"),
+        (&["members:x"], "invalid weight \"x\": write NAME:NUMBER"),
+        (&["members,idle"], "connect and idle cannot be mixed"),
         (
             &["-clients=-1"],
-            "invalid value for flag -clients: expected a number from 0 on",
+            "invalid value for flag -clients: the number must not be negative",
         ),
-        (&["-clients=0"], "at least one client is needed"),
+        (&["-clients=0"], "-clients must be at least 1"),
         (&["-clients=x"], "invalid value \"x\" for flag -clients"),
-        (&["-depth=70000"], "1 to 65536 requests in flight"),
+        (&["-depth=70000"], "-depth must be between 1 and 65536"),
+        (&["-plot=chart.svg"], "-plot needs -sweep"),
         (
-            &["-idle-streams=1"],
-            "more idle streams than idle connections",
+            &["-sweep=1ms", "-repeat=2"],
+            "-sweep cannot be combined with -repeat",
         ),
+        (
+            &["-listen=127.0.0.1:1", "stats"],
+            "-listen needs the workload",
+        ),
+        (&["-threshold=lost"], "invalid value for flag -threshold"),
+        (&["-idle-streams=1"], "-idle-streams must not exceed -idle"),
         (&["-duration=5"], "invalid value for flag -duration"),
         (&["-format=xml"], "Encoding error"),
         (
@@ -316,7 +360,7 @@ fn answers_are_checked() {
         // The answer to the handshake, then one without a request.
         (
             b"\x82\xa5Error\xa0\xa3Seq\x00\x82\xa5Error\xa0\xa3Seq\xce\x00\x01\x00\x07",
-            "Error: the agent sent something else than RPC: an answer with Seq 65543",
+            "Error: the agent sent something else than RPC: a response with Seq 65543",
         ),
     ] {
         let text = failure(&impostor(says), &["-clients=1", "members"]);
@@ -340,9 +384,9 @@ fn the_report_reads_well() {
     for line in [
         "16 clients with 1 in flight, 2000/s",
         "µs from when due (response) and from when sent (service)",
-        "\nanswered             100\n",
-        "\nlost                 0\n",
-        "\nresponse.p99         ",
+        "\nanswered               100\n",
+        "\nlost                   0\n",
+        "\nresponse.p99           ",
     ] {
         assert!(text.contains(line), "{line:?} in:\n{text}");
     }
@@ -450,10 +494,7 @@ fn an_agent_that_dies_midway_leaves_a_report() {
         "{text}"
     );
     let errors = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        errors.starts_with("Error: the report ends early: client closed: "),
-        "{errors}"
-    );
+    assert!(errors.contains("Error: the run ended early: "), "{errors}");
 }
 
 #[test]

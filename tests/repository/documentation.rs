@@ -300,7 +300,7 @@ const BESIDE: &str = "
 for address in 10.0.0.1 10.0.0.2; do ip address add $address/32 dev lo; done
 serfling agent -node=web1 -bind=10.0.0.1 -rpc-addr=0.0.0.0:7373 -http-addr=127.0.0.1 >/dev/null &
 agents=$!
-serf agent -node=web2 -bind=10.0.0.2 -rpc-addr=127.0.0.1:7573 -retry-join=10.0.0.1 -retry-interval=1s >/dev/null &
+serf agent -node=web2 -bind=10.0.0.2 -rpc-addr=0.0.0.0:7573 -retry-join=10.0.0.1 -retry-interval=1s >/dev/null &
 agents=\"$agents $!\"
 trap 'kill $agents' EXIT
 serfling members -wait=2 -timeout=60s
@@ -318,13 +318,20 @@ fn requests_comparisons_and_load_tests_work_as_written() {
     for (block, expected) in [
         (requests, "event: done"),
         (load[0], "answered_per_second"),
-        (load[1], "answered_per_second"),
+        (load[1], "delivered_per_second"),
+        (load[2], "Highest sustained rate"),
+        (load[3], "delivered_per_second"),
+        (load[4], "answered_per_second"),
         (views, ""),
     ] {
         let (namespace, folder) = (Namespace::new(), tempfile::tempdir().unwrap());
         // The figures don't matter here.
         let brief = block
             .replace("-duration=5s", "-duration=1s")
+            .replace("-listen=10.0.0.2:7373", "-listen=10.0.0.2:7573")
+            .replace("-sweep=10ms -rate=1000", "-sweep=10s -duration=100ms")
+            // A starved machine sustains no rate.
+            .replace("sweep.svg members", "sweep.svg members || [ $? = 99 ]")
             .replace("-repeat=5", "-repeat=1 -duration=1s");
         let text = format!("{BESIDE}\n{brief}");
         let output = shell(&namespace, ("dash", "-ec"), &text, folder.path(), &path());
@@ -344,7 +351,7 @@ const RUNNERS: &[(&str, usize, &str)] = &[
         "tests/repository/documentation.rs tests/scripts/machines tests/scripts/fresh",
     ),
     ("CONTRIBUTING.md", 1, "tests/run"),
-    ("docs/bench.md", 2, "tests/repository/documentation.rs"),
+    ("docs/bench.md", 5, "tests/repository/documentation.rs"),
     (
         "docs/dns.md",
         4,
@@ -358,7 +365,7 @@ const RUNNERS: &[(&str, usize, &str)] = &[
         "tests/scripts/machines tests/scripts/container",
     ),
     ("docs/operating.md", 3, "tests/scripts/machines"),
-    ("docs/performance.md", 1, "benches/README.md"),
+    ("docs/performance.md", 1, "benches/performance/main.rs"),
     (
         "docs/upgrade.md",
         3,

@@ -1,19 +1,19 @@
-//! Formats the results of `bench`. Texts, comparisons and CSV show the numbers of the JSON report under its names, such as
-//! `response.p99`.
+//! Formats the results of `bench`. Tables, CSV and thresholds all use the names of the JSON report, such as `response.p99`.
 
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::bench::{Figures, Report};
+use crate::bench::{Figures, Latencies, Report};
 use crate::cli::output::columns;
+use crate::client::Options;
 
 /// Numbers by name.
 type Numbers = BTreeMap<String, f64>;
 
-/// The numbers of a result, without those of the plan.
-fn numbers(result: &impl Serialize) -> Numbers {
+/// Flattens the numbers of a result, except those of the plan.
+pub(super) fn numbers(result: &impl Serialize) -> Numbers {
     let mut numbers = Numbers::new();
     let Ok(Value::Object(fields)) = serde_json::to_value(result) else {
         return numbers;
@@ -48,8 +48,8 @@ fn spread(runs: &[Numbers]) -> [Numbers; 3] {
     })
 }
 
-/// One run with the workloads of its mix, several runs with their spread, or runs on two agents in turn. Each ratio compares
-/// two runs of the same round, as the machine's state is most alike then.
+/// A table of one run and its workloads, of repeated runs and their spread, or of alternating runs on two agents. Ratios are
+/// taken within a round, so that slow changes in the machine's load cancel out.
 pub(super) fn describe(runs: &[Report], agents: usize) -> String {
     let Some(first) = runs.first() else {
         return String::new();
@@ -58,7 +58,6 @@ pub(super) fn describe(runs: &[Report], agents: usize) -> String {
         let runs = runs.iter().skip(agent).step_by(agents);
         runs.map(numbers).collect()
     };
-    let address = |run: &Report| run.plan.agent.address.to_string();
     let (title, heads, found): (_, Vec<&str>, Vec<Numbers>) = match runs {
         [_, second, ..] if agents > 1 => {
             let (a, b) = (of_agent(0), of_agent(1));
@@ -104,8 +103,13 @@ pub(super) fn describe(runs: &[Report], agents: usize) -> String {
     rows[0].extend(heads.into_iter().map(str::to_owned));
     for name in found.first().into_iter().flat_map(BTreeMap::keys) {
         let values = found.iter().map(|numbers| numbers.get(name).copied());
-        // Most loads leave some numbers at zero.
-        if name == "lost" || values.clone().flatten().any(|value| value != 0.0) {
+        // Zeros are omitted, except where a zero is the result that the user is looking for.
+        let is_always_shown = match &**name {
+            "lost" => true,
+            "duplicates" | "reordered" => first.plan.subscribers > 0,
+            _ => false,
+        };
+        if is_always_shown || values.clone().flatten().any(|value| value != 0.0) {
             let cells = values.map(|value| value.map_or_else(String::new, cell));
             rows.push(std::iter::once(name.clone()).chain(cells).collect());
         }
@@ -116,7 +120,22 @@ pub(super) fn describe(runs: &[Report], agents: usize) -> String {
     )
 }
 
-fn cell(value: f64) -> String {
+/// The agents of a run.
+fn address(run: &Report) -> String {
+    let list = |agents: &mut dyn Iterator<Item = &Options>| {
+        let addresses = agents.map(|agent| agent.address.to_string());
+        addresses.collect::<Vec<_>>().join(", ")
+    };
+    let plan = &run.plan;
+    let senders = list(&mut std::iter::once(&plan.agent).chain(&plan.senders));
+    match plan.listeners.is_empty() {
+        true => senders,
+        false => format!("{senders} to {}", list(&mut plan.listeners.iter())),
+    }
+}
+
+/// Formats a number with about three significant digits.
+pub(super) fn cell(value: f64) -> String {
     let digits = match value {
         _ if value.fract() == 0.0 || value >= 1000.0 => 0,
         _ if value < 10.0 => 2,
@@ -126,7 +145,7 @@ fn cell(value: f64) -> String {
 }
 
 /// Runs as CSV, with a row for each interval, or for each run if there are no intervals.
-pub(super) fn csv(runs: &[Report]) -> String {
+pub(super) fn csv<'a>(runs: impl IntoIterator<Item = &'a Report>) -> String {
     let mut text = String::new();
     for (number, run) in (1..).zip(runs) {
         let rows = match &run.intervals[..] {
@@ -136,13 +155,15 @@ pub(super) fn csv(runs: &[Report]) -> String {
         for row in rows {
             if text.is_empty() {
                 let names: Vec<&str> = row.keys().map(String::as_str).collect();
-                text = format!("agent,workload,run,{}", names.join(","));
+                text = format!("agent,workload,run,rate,{}", names.join(","));
             }
             let values: Vec<String> = row.into_values().map(cell).collect();
             // A mix contains commas.
             let (address, workload) = (&run.plan.agent.address, &run.workload);
+            let rate = run.plan.rate.map(|rate| rate.to_string());
+            let rate = rate.unwrap_or_default();
             text.push_str(&format!(
-                "\n{address},{workload:?},{number},{}",
+                "\n{address},{workload:?},{number},{rate},{}",
                 values.join(",")
             ));
         }
@@ -150,21 +171,22 @@ pub(super) fn csv(runs: &[Report]) -> String {
     text
 }
 
-/// The line about an interval, printed as soon as it is over.
+/// The line that is printed when an interval ends.
 pub(super) fn interval_line(interval: &Figures) -> String {
-    let rate = interval.per_second.max(interval.delivered_per_second);
-    let time = |name| interval.response.get(name).copied().unwrap_or_default();
-    let [p50, p99, max] = ["p50", "p99", "max"].map(time);
+    let rate = interval
+        .answered_per_second
+        .max(interval.delivered_per_second);
+    let Latencies { p50, p99, max, .. } = interval.response;
     let until = interval.until_seconds;
     format!(
-        "{until:>7.1} s  {rate:>9.0}/s  50% {p50:>8.1} µs  99% {p99:>8.1} µs  max {max:>8.1} µs"
+        "{until:>7.1} s  {rate:>9.0}/s  p50 {p50:>8.1} µs  p99 {p99:>8.1} µs  max {max:>8.1} µs"
     )
 }
 
-/// The response times in the format of HdrHistogram's tools (`.hgrm`): times in microseconds, with cumulative counts.
+/// The latency distribution in HdrHistogram's `.hgrm` format, in microseconds.
 pub(super) fn hgrm(report: &Report) -> String {
     let mut text = "Value Percentile TotalCount 1/(1-Percentile)\n\n".to_owned();
-    for (micros, count, share) in report.times.cumulative() {
+    for (micros, count, share) in report.latencies.cumulative() {
         let rest = 1.0 / (1.0 - share);
         text.push_str(&format!(
             "{micros:12.3} {share:14.12} {count:10} {rest:14.2}\n"

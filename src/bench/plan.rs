@@ -1,0 +1,312 @@
+//! The description of a load test, and its validation.
+
+use std::fmt;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize, Serializer};
+
+use super::messages::Stamp;
+use crate::client::Options;
+
+const CONNECTIONS_MAX: usize = 100_000;
+/// Every subscriber tracks the sequence numbers of every client, which takes 32 bytes per pair.
+const PAIRS_MAX: usize = 4_000_000;
+const DEPTH_MAX: usize = 65_536;
+const PAYLOAD_BYTES_MAX: usize = 65_536;
+const THREADS_MAX: usize = 256;
+const INTERVAL_MIN: Duration = Duration::from_millis(50);
+
+/// Why a plan is invalid.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum PlanError {
+    #[error("the workload mix is empty, or its weights are too large")]
+    Weights,
+    #[error("connect and idle cannot be mixed with other workloads; use -idle to add idle clients")]
+    ExclusiveWorkload,
+    #[error("event and fan-out cannot be mixed, because fan-out already sends events")]
+    EventWithFanOut,
+    #[error("-listen needs the workload event, fan-out or query")]
+    NothingToListenTo,
+    #[error("-clients must be at least 1 for each agent that receives requests")]
+    TooFewClients,
+    #[error("too many connections; the limit is {CONNECTIONS_MAX}")]
+    TooManyConnections,
+    #[error("clients times subscribers must not exceed {PAIRS_MAX}")]
+    TooManyPairs,
+    #[error("-depth must be between 1 and {DEPTH_MAX}")]
+    Depth,
+    #[error("-threads must be between 1 and {THREADS_MAX}")]
+    Threads,
+    #[error("-payload must not exceed {PAYLOAD_BYTES_MAX} bytes")]
+    Payload,
+    #[error("-rate must be at least 1")]
+    ZeroRate,
+    #[error("-poisson needs -rate")]
+    PoissonWithoutRate,
+    #[error("-interval must be at least {INTERVAL_MIN:?}")]
+    Interval,
+    #[error("-idle-streams must not exceed -idle")]
+    IdleStreams,
+}
+
+/// A kind of request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Workload {
+    /// List all members.
+    Members,
+    /// List the members that match a filter.
+    MembersFiltered,
+    /// Read the agent's statistics.
+    Stats,
+    /// Read a node's network coordinate.
+    GetCoordinate,
+    /// Send user events. Their delivery is measured only if the plan has listeners.
+    Event,
+    /// Send queries, to which one additional connection per listening agent responds.
+    Query,
+    /// Send user events and measure their delivery to subscribers.
+    FanOut,
+    /// Set one tag to the same value repeatedly.
+    Tags,
+    /// Join the cluster at [`Plan::join`].
+    Join,
+    /// Connect, perform the handshake, and disconnect.
+    Connect,
+    /// Stay connected without sending requests.
+    Idle,
+}
+
+impl fmt::Display for Workload {
+    /// Writes the name that the command line uses.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+/// The description of a load test. Reports include the main settings.
+#[derive(Debug, Clone, Serialize)]
+pub struct Plan {
+    /// The workloads and their weights.
+    #[serde(skip)]
+    pub mix: Vec<(Workload, u32)>,
+    /// The agent that receives requests.
+    #[serde(serialize_with = "address")]
+    pub agent: Options,
+    /// Additional agents that receive requests. Clients are assigned to all agents round-robin.
+    #[serde(serialize_with = "addresses")]
+    pub senders: Vec<Options>,
+    /// The agents on which subscribers and query responders listen. If empty, they listen on `agent`.
+    #[serde(serialize_with = "addresses")]
+    pub listeners: Vec<Options>,
+    /// Number of connections that send requests.
+    pub clients: usize,
+    /// Maximum number of requests in flight per client.
+    pub depth: usize,
+    /// Number of event subscribers per listening agent.
+    pub subscribers: usize,
+    /// Number of additional idle connections.
+    pub idle: usize,
+    /// Number of idle connections that subscribe to an event that never occurs.
+    pub idle_streams: usize,
+    /// Number of additional connections that monitor the agent's log at level `debug`.
+    pub monitors: usize,
+    /// Number of worker threads.
+    pub threads: usize,
+    /// Payload size of events, queries and query responses, in bytes. At least 20 if deliveries are measured.
+    pub payload_bytes: usize,
+    /// Total requests per second; `None` for a closed loop.
+    pub rate: Option<u64>,
+    /// Whether arrivals follow a Poisson process instead of being evenly spaced.
+    pub poisson: bool,
+    /// How long requests are scheduled.
+    #[serde(skip)]
+    pub duration: Duration,
+    /// How long to wait afterwards for outstanding responses and deliveries.
+    #[serde(skip)]
+    pub timeout: Duration,
+    /// The timeout of each query.
+    #[serde(skip)]
+    pub query_timeout: Duration,
+    /// Stop after this many requests.
+    #[serde(skip)]
+    pub requests: Option<u64>,
+    /// Length of the reporting intervals, if any.
+    #[serde(skip)]
+    pub interval: Option<Duration>,
+    /// The gossip address for [`Workload::Join`]. `None` selects a closed port, so that every join fails immediately.
+    #[serde(skip)]
+    pub join: Option<String>,
+    /// The node whose coordinate is requested.
+    #[serde(skip)]
+    pub node: String,
+    /// Regular expressions for name, status and tags, for [`Workload::MembersFiltered`].
+    #[serde(skip)]
+    pub filter: (String, String, Vec<(String, String)>),
+}
+
+fn address<S: Serializer>(agent: &Options, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(&agent.address)
+}
+
+fn addresses<S: Serializer>(agents: &[Options], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(agents.iter().map(|agent| agent.address.to_string()))
+}
+
+impl Plan {
+    /// A closed loop of ten seconds, with 16 clients that each have one request in flight.
+    pub fn new(agent: Options, workload: Workload) -> Self {
+        Self {
+            mix: vec![(workload, 1)],
+            agent,
+            senders: Vec::new(),
+            listeners: Vec::new(),
+            clients: 16,
+            depth: 1,
+            subscribers: 100,
+            idle: 0,
+            idle_streams: 0,
+            monitors: 0,
+            threads: 1,
+            payload_bytes: 64,
+            rate: None,
+            poisson: false,
+            duration: Duration::from_secs(10),
+            timeout: Duration::from_secs(10),
+            query_timeout: Duration::from_secs(1),
+            requests: None,
+            interval: None,
+            join: None,
+            node: String::new(),
+            filter: (String::new(), "alive".to_owned(), Vec::new()),
+        }
+    }
+
+    /// The mix in command line syntax.
+    pub fn mix_text(&self) -> String {
+        if let [(workload, _)] = self.mix[..] {
+            return workload.to_string();
+        }
+        let parts = self.mix.iter();
+        let parts = parts.map(|(workload, weight)| format!("{workload}:{weight}"));
+        parts.collect::<Vec<_>>().join(",")
+    }
+
+    /// Whether the mix contains this workload.
+    pub fn has(&self, workload: Workload) -> bool {
+        self.mix.iter().any(|(own, _)| *own == workload)
+    }
+
+    /// The position in the mix of the workload whose event deliveries are measured, if there is one.
+    pub(super) fn delivered_workload(&self) -> Option<usize> {
+        self.mix.iter().position(|(workload, _)| match workload {
+            Workload::FanOut => true,
+            Workload::Event => !self.listeners.is_empty(),
+            _ => false,
+        })
+    }
+
+    /// The agent to which the client with this index connects.
+    pub(super) fn sender(&self, client: usize) -> &Options {
+        let position = (client % (self.senders.len() + 1)).checked_sub(1);
+        position.map_or(&self.agent, |position| &self.senders[position])
+    }
+
+    /// The agents on which subscribers and responders listen.
+    pub(super) fn listening_agents(&self) -> &[Options] {
+        match &self.listeners[..] {
+            [] => std::slice::from_ref(&self.agent),
+            listeners => listeners,
+        }
+    }
+
+    /// The number of subscribers on all listening agents.
+    pub(super) fn total_subscribers(&self) -> usize {
+        let agents = self.listening_agents().len();
+        self.subscribers.saturating_mul(agents)
+    }
+
+    /// Validates the plan, and adjusts the settings that its workloads imply.
+    pub(super) fn validated(&self) -> Result<Self, PlanError> {
+        let mut plan = self.clone();
+        let has_subscribers = plan.delivered_workload().is_some();
+        if has_subscribers {
+            plan.payload_bytes = plan.payload_bytes.max(Stamp::BYTES);
+        } else {
+            plan.subscribers = 0;
+        }
+        if plan.has(Workload::Connect) {
+            plan.depth = 1;
+        }
+        let subscribers = plan.total_subscribers();
+        let connections = [plan.clients, subscribers, plan.monitors, plan.idle];
+        let connections = connections.into_iter().fold(0, usize::saturating_add);
+        let is_exclusive = plan.has(Workload::Connect) || plan.has(Workload::Idle);
+        let can_listen = has_subscribers || plan.has(Workload::Query);
+        let violations = [
+            (
+                is_exclusive && plan.mix.len() > 1,
+                PlanError::ExclusiveWorkload,
+            ),
+            (
+                plan.has(Workload::Event) && plan.has(Workload::FanOut),
+                PlanError::EventWithFanOut,
+            ),
+            (
+                !plan.listeners.is_empty() && !can_listen,
+                PlanError::NothingToListenTo,
+            ),
+            (plan.clients <= plan.senders.len(), PlanError::TooFewClients),
+            (connections > CONNECTIONS_MAX, PlanError::TooManyConnections),
+            (
+                plan.clients.saturating_mul(subscribers) > PAIRS_MAX,
+                PlanError::TooManyPairs,
+            ),
+            (!(1..=DEPTH_MAX).contains(&plan.depth), PlanError::Depth),
+            (
+                !(1..=THREADS_MAX).contains(&plan.threads),
+                PlanError::Threads,
+            ),
+            (plan.payload_bytes > PAYLOAD_BYTES_MAX, PlanError::Payload),
+            (plan.rate == Some(0), PlanError::ZeroRate),
+            (
+                plan.poisson && plan.rate.is_none(),
+                PlanError::PoissonWithoutRate,
+            ),
+            (
+                plan.interval.is_some_and(|length| length < INTERVAL_MIN),
+                PlanError::Interval,
+            ),
+            (plan.idle_streams > plan.idle, PlanError::IdleStreams),
+        ];
+        match violations.into_iter().find(|(is_violated, _)| *is_violated) {
+            Some((_, error)) => Err(error),
+            None => Ok(plan),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn contradictory_mixes_are_rejected() {
+        use Workload::{Connect, Event, FanOut, Idle, Join, Members, Query, Tags};
+        let plan = Plan::new(Options::new("127.0.0.1:1".parse().unwrap()), Members);
+        for (mix, error) in [
+            (&[Members, Event, Query, Tags, Join][..], None),
+            (&[Members, Idle], Some(PlanError::ExclusiveWorkload)),
+            (&[Connect, Members], Some(PlanError::ExclusiveWorkload)),
+            (&[Event, FanOut], Some(PlanError::EventWithFanOut)),
+            (&[Idle], None),
+        ] {
+            let plan = Plan {
+                mix: mix.iter().map(|workload| (*workload, 1)).collect(),
+                ..plan.clone()
+            };
+            assert_eq!(plan.validated().err(), error, "{mix:?}");
+        }
+    }
+}
