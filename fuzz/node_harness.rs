@@ -359,8 +359,8 @@ impl Scene {
                 .map(|_| choices.of(&NAMES).into())
                 .collect(),
             event_ltime: choices.number(),
-            events: Vec::new(),
             query_ltime: choices.number(),
+            ..PushPullMessage::default()
         }
         .encode(&mut state);
         let mut message = Vec::new();

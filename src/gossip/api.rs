@@ -216,14 +216,10 @@ impl Gossip {
         self.perform();
     }
 
-    /// Whether another node has wanted a proof, and got what this one says of itself.
-    pub(crate) const fn has_told_presence(&self) -> bool {
-        self.streams.has_told_presence
-    }
-
-    /// Sets what this node says of itself to those that want a proof that it speaks now.
-    pub fn set_presence(&mut self, presence: &[u8]) {
-        presence.clone_into(&mut self.streams.presence);
+    /// Sets the payload with which this node answers nonce challenges. `encode` appends it to an empty buffer.
+    pub fn set_presence(&mut self, encode: impl FnOnce(&mut Vec<u8>)) {
+        self.streams.presence.clear();
+        encode(&mut self.streams.presence);
     }
 
     /// Sets the payload of this node's acks.

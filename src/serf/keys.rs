@@ -249,7 +249,7 @@ impl KeyManager {
         cx: &mut Context,
         number: u32,
         speaks: bool,
-        presence: Option<Presence>,
+        presence: Option<&Presence<'_>>,
     ) -> Option<Doubted> {
         let is_its = |doubted: &Doubted| doubted.query.id == number;
         let mut doubted = self.doubted.remove(self.doubted.iter().position(is_its)?)?;

@@ -6,6 +6,7 @@
 //! Source: hashicorp/serf, `serf/messages.go`, `serf/internal_query.go` and `serf/serf.go` (`encodeTags`).
 
 mod internal;
+pub(super) mod records;
 mod sync;
 #[cfg(test)]
 mod tests;

@@ -106,9 +106,10 @@ impl Operations {
         }
     }
 
-    /// Whether this node joins a cluster, and wants none of its old events.
+    /// Whether this node joins a cluster, and wants none of its old events. A node that returns from a snapshot wants the events
+    /// that it has missed, even if its cluster has reaped it.
     pub(super) fn skips_events(&self) -> bool {
-        self.joins.values().any(|(_, replay)| !replay)
+        self.announced && self.joins.values().any(|(_, replay)| !replay)
     }
 
     /// Handles that another node's state is merged.

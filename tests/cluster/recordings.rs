@@ -2,7 +2,6 @@
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use rustix::process::Signal;
@@ -10,7 +9,7 @@ use serfling::client::StreamEvent;
 use serfling::gossip::internals::{
     Claim, Envelope, EnvelopeConfig, Key, Keyring, Message, StreamEnd, Versions, encode_push_pull,
 };
-use serfling::model::{KeyOperation, QueryRequest};
+use serfling::model::KeyOperation;
 use serfling::reactor::system_random;
 use serfling::serf::internals::{
     FLAG_REFUSAL, NodeKeyRequest, PushPullMessage, QueryMessage, UserEventMessage,
@@ -209,109 +208,5 @@ fn old_events_stay_old_when_all_nodes_restart_with_their_snapshots() {
     match nodes[0].client.next(&events, Some(PATIENCE)).unwrap() {
         Some(StreamEvent::User(event)) => assert_eq!(event.name, "after"),
         other => panic!("{other:?}"),
-    }
-}
-
-/// What somebody on the way to a node has recorded: packets, and what came on each stream.
-type Recordings = Arc<Mutex<Vec<Vec<u8>>>>;
-
-/// Passes on to a node all that comes to this port, and records it.
-fn record(port: u16, node: SocketAddr) -> (Recordings, Recordings) {
-    let (packets, streams) = (Recordings::default(), Recordings::default());
-    let socket = UdpSocket::bind(("127.0.0.1", port)).unwrap();
-    let listener = TcpListener::bind(("127.0.0.1", port)).unwrap();
-    let recorded = Arc::clone(&packets);
-    std::thread::spawn(move || {
-        let mut packet = vec![0; 1 << 16];
-        while let Ok(length) = socket.recv(&mut packet) {
-            let _ = socket.send_to(&packet[..length], node);
-            recorded.lock().unwrap().push(packet[..length].to_vec());
-        }
-    });
-    let recorded = Arc::clone(&streams);
-    std::thread::spawn(move || {
-        for stream in listener.incoming() {
-            let (mut from, mut to) = (stream.unwrap(), TcpStream::connect(node).unwrap());
-            let (mut back, mut answer) = (from.try_clone().unwrap(), to.try_clone().unwrap());
-            std::thread::spawn(move || std::io::copy(&mut answer, &mut back));
-            let recorded = Arc::clone(&recorded);
-            std::thread::spawn(move || {
-                let (mut all, mut part) = (Vec::new(), [0; 4096]);
-                while let Ok(length @ 1..) = from.read(&mut part) {
-                    all.extend(&part[..length]);
-                    let _ = to.write_all(&part[..length]);
-                }
-                recorded.lock().unwrap().push(all);
-            });
-        }
-    });
-    (packets, streams)
-}
-
-fn tell(node: &mut Node, name: &str) {
-    node.client.user_event(name, b"", false).unwrap();
-    let name = name.to_owned();
-    let request = QueryRequest {
-        name,
-        ..QueryRequest::default()
-    };
-    let _answers = node.client.query(&request).unwrap();
-}
-
-#[test]
-fn recordings_do_nothing_after_all_nodes_have_restarted_without_snapshots() {
-    let encrypt = format!("-encrypt={}", Key::new(&KEY).unwrap().to_base64());
-    let (ports, tapped) = ((free_port(), free_port()), free_port());
-    let advertise = format!("-advertise=127.0.0.1:{tapped}");
-    let b = Node::start_at(Serfling, "b", ports, &[&encrypt, &advertise]);
-    let (packets, streams) = record(tapped, b.gossip_addr().parse().unwrap());
-    let a = Node::joining(Serfling, "a", &b, &[&encrypt]);
-    let mut nodes = [a, b];
-    wait_for_agreement(&mut nodes, 2);
-    let heard = nodes[1].stream("user,query");
-    for _ in 0..5 {
-        tell(&mut nodes[0], "before");
-    }
-    for _ in 0..10 {
-        assert!(nodes[1].client.next(&heard, None).unwrap().is_some());
-    }
-    // Its state has them too.
-    assert_eq!(nodes[0].join(&[format!("127.0.0.1:{tapped}")]).0, 1);
-    for node in &mut nodes {
-        node.agent.signal(Signal::KILL);
-        node.agent.wait_exit();
-    }
-
-    let a = Node::start(Serfling, "a", &[&encrypt]);
-    let b = Node::joining(Serfling, "b", &a, &[&encrypt]);
-    let mut nodes = [a, b];
-    wait_for_agreement(&mut nodes, 2);
-    let heard = nodes.each_mut().map(|node| node.stream("user,query"));
-    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    for node in &nodes {
-        for packet in packets.lock().unwrap().iter() {
-            socket.send_to(packet, node.gossip_addr()).unwrap();
-        }
-        for recorded in streams.lock().unwrap().iter() {
-            let mut stream = TcpStream::connect(node.gossip_addr()).unwrap();
-            stream.write_all(recorded).unwrap();
-            let _ = stream.read_to_end(&mut Vec::new());
-        }
-    }
-    wait_until("both know better", &mut nodes, |nodes| {
-        let ignored = |node: &Node| node.agent.log().contains("recorded events and queries");
-        nodes.iter().all(ignored)
-    });
-    tell(&mut nodes[1], "after");
-    for (node, heard) in nodes.iter_mut().zip(heard) {
-        let mut names = [(); 2].map(
-            |()| match node.client.next(&heard, Some(PATIENCE)).unwrap() {
-                Some(StreamEvent::User(event)) => event.name,
-                Some(StreamEvent::Query { name, .. }) => format!("{name}?"),
-                other => panic!("{other:?}"),
-            },
-        );
-        names.sort();
-        assert_eq!(names, ["after", "after?"], "{}", node.name);
     }
 }

@@ -1,5 +1,4 @@
-//! Clusters with a key merge while events and queries are on their way. Their nodes first find out that the others speak now, and
-//! nothing may get lost for that.
+//! Clusters with a key merge while events and queries are on their way. Nothing may get lost.
 
 use std::time::Duration;
 

@@ -30,7 +30,12 @@ pub enum RecordType {
     /// In an ack: a summary of the responder's membership table.
     MembershipDigest = 1,
     // Event delivery.
-
+    /// In an event, a Serf state or a challenge response: the name of the node that created it.
+    Sender = 17,
+    /// In a Serf state or a challenge response: the Lamport floors for a node that has just started.
+    Floors = 18,
+    /// In a challenge response: the ID of the key operation that the node is running.
+    KeyOperation = 19,
     // Queries.
 
     // Dissemination.

@@ -1,22 +1,14 @@
-//! What is recent: the one rule for it.
+//! Nonce challenges, which protect an encrypted cluster against replay attacks.
 //!
-//! Anybody can record what nodes say, and say it again later, also where a member was before. Who can't read it can't change it, but
-//! a recording decrypts as well as news. So what another node says counts as recent only after it has repeated a number that this
-//! node chose at random and sent to it now. It does so in the ack of a ping on a stream, and a serfling node adds what its delegate
-//! says of itself at this moment. Whoever forwards the ping to a member, and then plays a recording, can't change that.
+//! A replayed message decrypts as well as a current one. To verify that a node is speaking now, this node sends it a ping with a random
+//! sequence number over TCP. The ack repeats the number, and a serfling node adds its delegate's current state as the payload.
 //!
-//! | what | until then |
+//! | a challenge precedes | so that |
 //! |---|---|
-//! | the state of the first member that tells this new node of its cluster | no user event and no query of others counts |
-//! | the state of a node that this one joins | the join waits |
-//! | a message or a state that the delegate doubts: a key operation, or one that names no **era** that it knows | it is not carried out |
+//! | the first push/pull of a node that has just started, and every join | the Lamport floors are current, and replayed events and queries fall below them |
+//! | a key operation that another node requests | a replayed request changes no key |
 //!
-//! An era is a random number that a cluster has for as long as one of its nodes lives. Nodes tell it in their proofs, and name it in all
-//! that may be taken for news. So other messages and states need no proof: if they name a known era, their Lamport times tell what is
-//! old.
-//!
-//! A node that can open no stream to any member takes what the others say after some tries. Without an encryption key there is no proof
-//! either, as anybody could give it.
+//! Without encryption there are no challenges, because anybody could answer them.
 
 use std::net::SocketAddr;
 

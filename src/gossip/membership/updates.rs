@@ -346,18 +346,11 @@ impl Gossip {
                 let state = state.into_user_state();
                 let unasked = matches!(exchange, Exchange::Answer(_))
                     && self.push_pulls.needs_proof(&self.cx);
-                let (asked, from) = match &exchange {
-                    Exchange::Periodic(name) => (Some(name.clone()), None),
-                    Exchange::Answer(from) => (None, Some(*from)),
-                    _ => (None, None),
-                };
                 if !state.is_empty() {
                     self.cx.emit(GossipEvent::RemoteState {
                         state,
                         join,
                         unasked,
-                        asked,
-                        from,
                     });
                 }
                 if let Exchange::Join(attempt) = exchange {

@@ -129,7 +129,7 @@ fn a_join_compares_states_and_is_told() {
     assert_eq!(
         events[2..],
         [
-            GossipEvent::RemoteState { state: b"state".to_vec(), join: true, unasked: false, asked: None, from: None },
+            GossipEvent::RemoteState { state: b"state".to_vec(), join: true, unasked: false },
             GossipEvent::Joined {
                 join,
                 count: 1,
@@ -833,8 +833,6 @@ fn a_new_node_asks_a_member_before_it_answers_the_first_that_contacts_it() {
                 state,
                 join: false,
                 unasked: false,
-                asked: None,
-                from: None,
             };
             while later(&mut scene) != learned {}
             // The other members know that already.

@@ -83,8 +83,6 @@ pub(crate) struct Streams {
     busy: VecDeque<StreamId>,
     /// What the delegate says of this node in acks.
     pub(crate) presence: Vec<u8>,
-    /// Whether another node has got that.
-    pub(crate) has_told_presence: bool,
 }
 
 impl Streams {

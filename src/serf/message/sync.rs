@@ -9,6 +9,7 @@ use rmp::decode::read_int;
 use serde::Deserialize;
 
 use super::{DecodeError, UserEventMessage, body};
+use crate::gossip::codec::extension::Extensions;
 use crate::util::lossless;
 use crate::util::msgpack;
 use crate::util::msgpack::RawWriter;
@@ -51,17 +52,31 @@ pub struct PushPullMessage<'a> {
     pub events: Vec<UserEventMessage<'a>>,
     /// Lamport clock of queries.
     pub query_ltime: u64,
+    /// Extension records. They are the first entry of the map, so that a receiver finds them in constant time.
+    pub extensions: Extensions<'a>,
 }
 
 impl PushPullMessage<'_> {
     /// The type byte.
     pub const TYPE: u8 = 2;
 
+    /// The extension records of an encoded message, type byte included.
+    pub fn extensions_of(bytes: &[u8]) -> Extensions<'_> {
+        let first_entry = || {
+            let mut at = 1;
+            entries(bytes, &mut at).ok()?;
+            (text(bytes, &mut at).ok()? == b"X").then(|| text(bytes, &mut at).ok())?
+        };
+        first_entry().map(Extensions::new).unwrap_or_default()
+    }
+
     /// Appends the message.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(Self::TYPE);
         let mut writer = RawWriter(out);
-        writer.map(6).word("EventLTime").uint(self.event_ltime);
+        writer.map(6 + self.extensions.map_entries());
+        self.extensions.write(&mut writer);
+        writer.word("EventLTime").uint(self.event_ltime);
         let slots = self.events.chunk_by(|a, b| a.ltime == b.ltime);
         let slots: Vec<_> = slots.collect();
         writer.word("Events").array(slots.len());
@@ -165,6 +180,11 @@ impl StateReader {
     /// Whether the node knows only itself. This is known before its name is read.
     pub const fn is_of_one(&self) -> bool {
         self.names == 1
+    }
+
+    /// The extension records of the state.
+    pub fn extensions(&self) -> Extensions<'_> {
+        PushPullMessage::extensions_of(&self.bytes)
     }
 
     /// Number of bytes that were read.
@@ -357,6 +377,7 @@ mod tests {
             status_ltimes: vec![("a".into(), 3), ("b".into(), 4)],
             left_members: vec!["b".into()],
             events: vec![event(7, "x"), event(5, "y"), event(5, "z")],
+            extensions: Extensions::new(b"\xfa\x00"),
         }
         .encode(&mut state);
         state

@@ -250,7 +250,9 @@ fn a_key_changes_only_for_a_node_that_asks_now() {
             key_query,
             ..Presence::default()
         };
-        Some(presence.encode().to_vec())
+        let mut said = Vec::new();
+        presence.encode(&mut said);
+        Some(said)
     };
     let (serfs, ours) = (0, FLAG_REFUSAL);
     for (flags, said, counts) in [

@@ -46,6 +46,7 @@ fn large_state(names: &[String]) -> PushPullMessage<'_> {
             .map(|name| (&**name).into())
             .collect(),
         events: (100..600).map(event).collect(),
+        ..PushPullMessage::default()
     }
 }
 
