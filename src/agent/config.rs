@@ -10,9 +10,12 @@
 //! Source of the facts: hashicorp/serf, `cmd/serf/command/agent/config.go`, `command.go` and
 //! `docs/agent/options.html.markdown`, and the messages of a running agent.
 
+mod derived;
 mod files;
 mod folder;
+mod memory;
 mod owned;
+mod profile;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -28,15 +31,16 @@ use zeroize::Zeroizing;
 pub use self::files::Pipes;
 pub(crate) use self::files::similar;
 pub(super) use self::files::text_of;
+pub use self::profile::{Profile, UnknownProfile};
 pub(crate) use self::table::keys;
 pub use self::table::{Config, KEY_GROUPS, Key, KeyGroup, Settings, ValueKind};
 use super::StartError;
 pub use super::handlers::EventScript;
 use super::syslog::Facility;
+use crate::gossip::Timing;
 use crate::gossip::codec::keyring::{self, decode_base64};
 use crate::gossip::codec::packet::PACKET_BYTES_MAX;
-use crate::model::{JoinAddress, Tags};
-use crate::rpc;
+use crate::model::{JoinAddress, MemoryBudget, Tags};
 use crate::util::address::{AddrError, AddrParts, DEFAULT_GOSSIP_PORT, RpcAddr};
 use crate::util::log_ring::{Level, level_of};
 
@@ -121,17 +125,72 @@ impl Config {
     /// after the first problem: invalid values are replaced by their defaults.
     pub fn examine(command_line: Settings, files: &[PathBuf], pipes: Pipes) -> (Self, Report) {
         let mut report = Report::default();
-        let mut merged = Settings::defaults();
+        let mut given = files::read(files, &command_line, pipes, &mut report);
+        given.merge(command_line);
+        let defaults = derived::defaults_for(&given);
+        let mut merged = defaults.clone();
         merged.put("node_name", host_name());
-        let bytes = memory_share(rpc::Config::default().memory_bytes_max);
-        merged.put("rpc_memory_bytes", bytes.to_string());
-        merged.merge(files::read(files, &command_line, pipes, &mut report));
-        merged.merge(command_line);
+        merged.merge(given);
         correct(&mut merged, &mut report);
-        let mut config = Self::of(merged, &mut report);
+        let mut config = Self::of(merged, &defaults, &mut report);
         config.complete(&mut report);
         config.check(&mut report);
+        config.check_timing(&mut report);
+        config.check_memory(&mut report);
         (config, report)
+    }
+
+    /// The profile's timing, with the timing options applied.
+    pub fn timing(&self) -> Timing {
+        Timing {
+            probe_interval: self.probe_interval,
+            probe_timeout: self.probe_timeout,
+            suspicion_mult: self.suspicion_mult,
+            gossip_interval: self.gossip_interval,
+            gossip_nodes: self.gossip_nodes,
+            retransmit_mult: self.retransmit_mult,
+            push_pull_interval: self.push_pull_interval,
+            ..self.profile.timing()
+        }
+    }
+
+    /// The configured or detected memory budget.
+    pub fn memory_budget(&self) -> MemoryBudget {
+        let bytes = self.memory_budget_bytes;
+        bytes.map_or(MemoryBudget::UNLIMITED, MemoryBudget::new)
+    }
+
+    /// Rejects timing options that cannot work. The profile's timing replaces them, so that later checks report nothing twice.
+    fn check_timing(&mut self, report: &mut Report) {
+        let timing = self.timing();
+        if let Err(error) = timing.check() {
+            report.refuse(error.field.trim_start_matches("timing."), error.reason);
+            let valid = self.profile.timing();
+            (self.probe_interval, self.probe_timeout) = (valid.probe_interval, valid.probe_timeout);
+            self.gossip_interval = valid.gossip_interval;
+            self.push_pull_interval = valid.push_pull_interval;
+        } else if timing.gossip_interval > timing.suspicion_min(1) {
+            let [interval, timeout] =
+                [timing.gossip_interval, timing.suspicion_min(1)].map(format_duration);
+            report.refuse(
+                "gossip_interval",
+                format!(
+                    "{interval} is longer than the suspicion timeout of {timeout} (suspicion_mult times probe_interval), so a suspect member could not refute in time"
+                ),
+            );
+        }
+    }
+
+    fn check_memory(&self, report: &mut Report) {
+        let (budget, min) = (self.memory_budget().bytes(), MemoryBudget::MIN.bytes());
+        if let Some(bytes) = self.memory_budget_bytes.filter(|bytes| *bytes < min) {
+            let reason = format!("{bytes} is below the minimum of {min} bytes");
+            report.refuse("memory_budget_bytes", reason);
+        } else if let Some(limit) = memory::cgroup_limit().filter(|limit| *limit < budget as u64) {
+            report.warn(format!(
+                "memory_budget_bytes of {budget} exceeds the cgroup's limit of {limit}: the agent may be killed under load"
+            ));
+        }
     }
 
     /// Sets the fields that several keys make up.
@@ -303,19 +362,6 @@ fn correct(settings: &mut Settings, report: &mut Report) {
         report.warn(format!("{key} of {text} {problem}: using {usable}"));
         settings.put(key, usable);
     }
-}
-
-/// Memory for clients' queues, in bytes: `most`, but at most 1/64 of this machine's memory, if that is above 1 MiB.
-fn memory_share(most: usize) -> usize {
-    #[cfg(target_os = "linux")]
-    {
-        let system = rustix::system::sysinfo();
-        #[allow(clippy::useless_conversion, reason = "it has 32 bits on some targets")]
-        let bytes = u64::from(system.totalram).saturating_mul(system.mem_unit.into());
-        usize::try_from((bytes / 64).max(1024 * 1024)).map_or(most, |share| share.min(most))
-    }
-    #[cfg(not(target_os = "linux"))]
-    most
 }
 
 pub(super) fn host_name() -> String {

@@ -172,6 +172,7 @@ fn key_from_environment() -> Option<(&'static str, Secret)> {
 
 pub(super) fn rpc_config(config: &Config) -> rpc::Config {
     let configured = Some(config.rpc_auth.clone()).filter(|key| !key.is_empty());
+    let (budget, ceilings) = (config.memory_budget(), rpc::Config::default());
     rpc::Config {
         auth_key: configured.or_else(|| key_from_environment().map(|(_, key)| key)),
         clients_max: config.rpc_max_clients,
@@ -185,7 +186,9 @@ pub(super) fn rpc_config(config: &Config) -> rpc::Config {
         metrics_members_max: config.metrics_members_max,
         handshakes_max: config.rpc_max_handshakes,
         filters_max: config.rpc_filters_max,
-        ..rpc::Config::default()
+        queries_max: ceilings.queries_max.min(budget.connections()),
+        request_bytes_max: ceilings.request_bytes_max.min(budget.client_bytes() / 4),
+        socket_buffer_bytes: budget.socket_buffer_bytes(),
     }
 }
 

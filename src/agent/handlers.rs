@@ -22,7 +22,7 @@ use signal_hook::consts::{SIGKILL, SIGTERM};
 pub use self::invocation::EventScript;
 pub(super) use self::invocation::child;
 pub(crate) use self::invocation::tags;
-use crate::model::{Event, HandlerFigures, Histogram, QueryId};
+use crate::model::{Event, HandlerFigures, Histogram, MemoryBudget, QueryId};
 use crate::reactor::ChildEvent;
 
 /// The log warns of a command that runs longer than this (Serf's `warnSlow`).
@@ -43,8 +43,6 @@ const GRACE: Duration = Duration::from_secs(5);
 const PARALLEL_MAX: usize = 8;
 /// Number of events that may wait. The oldest ones make room.
 const QUEUE_MAX: usize = 16_384;
-/// Size of the events that may wait, in bytes.
-const QUEUE_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// Something that the owner has to do.
 #[derive(Debug, Clone, PartialEq)]
@@ -138,6 +136,8 @@ pub struct Handlers {
     scripts: Vec<EventScript>,
     queue: VecDeque<Waiting>,
     queued_bytes: usize,
+    /// Limits `queued_bytes`.
+    memory: MemoryBudget,
     /// Number of events at the front that only wait for handlers with too many running commands.
     blocked: usize,
     /// The command for which the queue waits, and until when.
@@ -159,6 +159,12 @@ impl Handlers {
             scripts: scripts.to_vec(),
             ..Self::default()
         }
+    }
+
+    /// Limits the queue to its share of `memory`.
+    #[must_use]
+    pub fn within(self, memory: MemoryBudget) -> Self {
+        Self { memory, ..self }
     }
 
     /// Replaces the handlers. The new ones also get the events that wait.
@@ -184,7 +190,8 @@ impl Handlers {
             event: Arc::new(event),
             commands: None,
         });
-        while self.queue.len() > QUEUE_MAX || self.queued_bytes > QUEUE_BYTES_MAX {
+        while self.queue.len() > QUEUE_MAX || self.queued_bytes > self.memory.handler_queue_bytes()
+        {
             self.take(0);
             self.blocked = self.blocked.saturating_sub(1);
             self.counters.dropped += 1;

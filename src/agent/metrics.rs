@@ -174,6 +174,7 @@ pub(super) fn process(log: &'static LogControl, config: &Config) -> ProcessFigur
     let domain = config.dns_addr.as_ref().map(|_| domain);
     let start = Start::now();
     let last_sample = Cell::new(ProcessSample::take(&start));
+    let memory_budget = config.memory_budget().bytes() as u64;
     Box::new(move |visit| {
         if last_sample.get().taken_at.elapsed() >= ProcessSample::MAX_AGE {
             last_sample.set(ProcessSample::take(&start));
@@ -193,6 +194,7 @@ pub(super) fn process(log: &'static LogControl, config: &Config) -> ProcessFigur
         visit("log_lines_left_out", log.ring.left_out().into());
         visit("log_lines_lost", lost.into());
         visit("log_lines_lost_syslog", lost_syslog.into());
+        visit("memory_budget_bytes", memory_budget.into());
         visit("start_time", sample.start_time.into());
         visit("version", StatValue::Text(env!("CARGO_PKG_VERSION")));
     })

@@ -92,7 +92,7 @@ impl Program {
         let (scripts, patience) = (&config.event_handlers, config.handler_patience);
         let program = Self {
             joining: node.with_cluster(now, |serf| Joining::start(now, &config, serf)),
-            handlers: Handlers::new(scripts, patience, timeout),
+            handlers: Handlers::new(scripts, patience, timeout).within(config.memory_budget()),
             config,
             ..Self::default()
         };

@@ -13,7 +13,6 @@ use super::config::{Config, text_of};
 use super::keys;
 use crate::gossip::codec::envelope::EnvelopeConfig;
 use crate::gossip::codec::keyring::Keyring;
-use crate::gossip::timing::Timing;
 use crate::model::Tags;
 use crate::node::files::regular_file;
 use crate::reactor::GossipPort;
@@ -82,21 +81,22 @@ pub(super) fn serf_config(
     serf.tags = tags;
     serf.gossip.default_port = local.port();
     serf.protocol = config.protocol;
-    serf.gossip.timing = match &*config.profile {
-        "wan" => Timing::WAN,
-        "local" => Timing::LOCAL,
-        _ => Timing::LAN,
-    };
+    serf.gossip.timing = config.timing();
+    serf.gossip.memory = config.memory_budget();
     serf.gossip.envelope = EnvelopeConfig {
         label: config.gossip_label.clone(),
         keyring,
         compress: config.enable_compression,
+        packet_bytes: config.packet_bytes,
         verify_incoming: config.encrypt_verify_incoming,
         verify_outgoing: config.encrypt_verify_outgoing,
         ..EnvelopeConfig::default()
     };
     serf.gossip.allowed_cidrs = config.gossip_allowed_cidrs.clone();
-    serf.coalescer = Some(Coalescer::default());
+    let coalescer = Coalescer::new(config.coalesce_period, config.quiescent_period);
+    let (period, quiescent) = (config.user_coalesce_period, config.user_quiescent_period);
+    serf.coalescer = Some(coalescer.with_user_periods(period, quiescent));
+    serf.snapshot_flush_interval = config.snapshot_flush_interval;
     serf.gossip.seeds = [config.start_join.clone(), config.retry_join.clone()].concat();
     serf.replay = config.replay_on_join;
     serf.tags_file.clone_from(&config.tags_file);

@@ -372,6 +372,11 @@ impl Gossip {
         self.dissemination.queued(queue)
     }
 
+    /// The memory budget of this node.
+    pub const fn memory(&self) -> crate::model::MemoryBudget {
+        self.cx.memory
+    }
+
     /// Bytes held for streams, and for push/pulls that are being merged.
     pub fn held_bytes(&self) -> usize {
         self.streams.held() + self.push_pulls.held()

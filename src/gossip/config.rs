@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use super::codec::envelope::EnvelopeConfig;
 use super::codec::message::{META_BYTES_MAX, NAME_BYTES_MAX};
+use super::codec::packet::PACKET_BYTES_RANGE;
 use super::timing::Timing;
 use crate::model::{
-    Cidr, InvalidField, NodeInfo, NodeInfoInterner, check_address, check_name, check_room,
-    check_within,
+    Cidr, InvalidField, MemoryBudget, NodeInfo, NodeInfoInterner, check_address, check_name,
+    check_room, check_within,
 };
 
 /// Limits for nodes that have never answered this one.
@@ -46,6 +47,9 @@ pub struct GossipConfig {
     pub seeds: Vec<String>,
     /// How many nodes that never answered this one are kept.
     pub unverified: UnverifiedLimits,
+    /// The budget from which the limits of streams, queues and tables are derived. Limits that have a field of their own, such as
+    /// `unverified`, do not follow it; [`MemoryBudget`] has a method with a matching value for each.
+    pub memory: MemoryBudget,
     /// The networks of the cluster (memberlist's `CIDRsAllowed`); empty for all. Nodes elsewhere can't be members, and
     /// what they send is refused.
     pub allowed_cidrs: Vec<Cidr>,
@@ -65,6 +69,8 @@ impl GossipConfig {
             InvalidField::new("allowed_cidrs", format!("this node's own address {reason}"))
         })?;
         self.timing.check()?;
+        let packet_bytes = self.envelope.packet_bytes;
+        check_within("envelope.packet_bytes", packet_bytes, PACKET_BYTES_RANGE)?;
         check_room("unverified.count", self.unverified.count)?;
         check_room("unverified.bytes", self.unverified.bytes)
     }

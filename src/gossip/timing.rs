@@ -19,20 +19,20 @@ const FACTOR_MAX: u32 = 1000;
 
 /// Intervals, timeouts and multipliers of the protocol. Take a profile and change what should differ.
 ///
-/// | | [`LAN`](Self::LAN) | [`WAN`](Self::WAN) | [`LOCAL`](Self::LOCAL) |
-/// |---|---|---|---|
-/// | `probe_interval` | 1s | 5s | 1s |
-/// | `probe_timeout` | 500ms | 3s | 200ms |
-/// | `indirect_checks` | 3 | 3 | 1 |
-/// | `suspicion_mult` | 4 | 6 | 3 |
-/// | `suspicion_max_mult` | 6 | 6 | 6 |
-/// | `retransmit_mult` | 4 | 4 | 2 |
-/// | `gossip_interval` | 200ms | 500ms | 100ms |
-/// | `gossip_nodes` | 3 | 4 | 3 |
-/// | `gossip_to_the_dead` | 30s | 60s | 15s |
-/// | `push_pull_interval` | 30s | 60s | 15s |
-/// | `stream_timeout` | 10s | 30s | 1s |
-/// | `awareness_max` | 8 | 8 | 8 |
+/// | | [`LAN`](Self::LAN) | [`WAN`](Self::WAN) | [`LOCAL`](Self::LOCAL) | [`METERED`](Self::METERED) | [`FAST`](Self::FAST) |
+/// |---|---|---|---|---|---|
+/// | `probe_interval` | 1s | 5s | 1s | 30s | 100ms |
+/// | `probe_timeout` | 500ms | 3s | 200ms | 5s | 40ms |
+/// | `indirect_checks` | 3 | 3 | 1 | 3 | 3 |
+/// | `suspicion_mult` | 4 | 6 | 3 | 1 | 3 |
+/// | `suspicion_max_mult` | 6 | 6 | 6 | 6 | 6 |
+/// | `retransmit_mult` | 4 | 4 | 2 | 4 | 4 |
+/// | `gossip_interval` | 200ms | 500ms | 100ms | 500ms | 50ms |
+/// | `gossip_nodes` | 3 | 4 | 3 | 4 | 3 |
+/// | `gossip_to_the_dead` | 30s | 60s | 15s | 120s | 30s |
+/// | `push_pull_interval` | 30s | 60s | 15s | 1800s | 30s |
+/// | `stream_timeout` | 10s | 30s | 1s | 30s | 10s |
+/// | `awareness_max` | 8 | 8 | 8 | 8 | 8 |
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(not(feature = "internals"), non_exhaustive)]
 pub struct Timing {
@@ -56,7 +56,7 @@ pub struct Timing {
     pub gossip_to_the_dead: Duration,
     /// Time between push/pulls, in a small cluster.
     pub push_pull_interval: Duration,
-    /// Deadline of a stream.
+    /// How long a stream may make no progress. A stream that transfers at least 1 KiB per second does not time out.
     pub stream_timeout: Duration,
     /// The health score stays below this.
     pub awareness_max: u32,
@@ -111,6 +111,26 @@ impl Timing {
         ..Self::LAN
     };
 
+    /// Profile for links that are billed by volume. It trades failure detection time, up to four minutes, for little idle traffic.
+    /// Events are sent as promptly as with [`WAN`](Self::WAN). Also turn off network coordinates, which are most of an ack.
+    pub const METERED: Self = Self {
+        probe_interval: Duration::from_secs(30),
+        probe_timeout: Duration::from_secs(5),
+        suspicion_mult: 1,
+        gossip_to_the_dead: Duration::from_secs(120),
+        push_pull_interval: Duration::from_secs(1800),
+        ..Self::WAN
+    };
+
+    /// Profile for detecting failures within a second on a local network. A node that stalls for about as long is declared failed too.
+    pub const FAST: Self = Self {
+        probe_interval: Duration::from_millis(100),
+        probe_timeout: Duration::from_millis(40),
+        suspicion_mult: 3,
+        gossip_interval: Duration::from_millis(50),
+        ..Self::LAN
+    };
+
     /// Checks that a node can work with these values.
     pub(crate) fn check(&self) -> Result<(), InvalidField> {
         for (field, time) in [
@@ -141,7 +161,10 @@ impl Timing {
         let indirect_checks = self.indirect_checks;
         check_within("timing.indirect_checks", indirect_checks, 0..=nodes_max)?;
         if self.probe_timeout >= self.probe_interval {
-            let reason = "it must be shorter than probe_interval, or no indirect probe has time for an answer";
+            let reason = format!(
+                "{:?} must be shorter than the probe_interval of {:?}, to leave time for indirect probes",
+                self.probe_timeout, self.probe_interval
+            );
             return Err(InvalidField::new("timing.probe_timeout", reason));
         }
         Ok(())
@@ -251,15 +274,21 @@ mod tests {
 
     #[test]
     fn the_documentation_has_the_values_of_the_profiles() {
-        let profiles = [Timing::LAN, Timing::WAN, Timing::LOCAL].map(|profile| {
+        let profiles = [
+            Timing::LAN,
+            Timing::WAN,
+            Timing::LOCAL,
+            Timing::METERED,
+            Timing::FAST,
+        ];
+        let profiles = profiles.map(|profile| {
             let text = format!("{profile:?}").replace("Timing { ", "");
-            text.replace(" }", "").replace(": ", ", ")
+            let text = text.replace(" }", "").replace(": ", ", ");
+            text.split(", ").map(str::to_owned).collect::<Vec<_>>()
         });
-        let [lan, wan, local] = profiles.each_ref().map(|text| text.split(", "));
-        let values = lan.zip(wan).zip(local).collect::<Vec<_>>();
-        for pair in values.chunks(2) {
-            let (((name, _), _), ((lan, wan), local)) = (pair[0], pair[1]);
-            let row = format!("/// | `{name}` | {lan} | {wan} | {local} |");
+        for (at, name) in profiles[0].iter().enumerate().step_by(2) {
+            let values = profiles.each_ref().map(|words| &*words[at + 1]);
+            let row = format!("/// | `{name}` | {} |", values.join(" | "));
             assert!(include_str!("timing.rs").contains(&row), "{row}");
         }
     }

@@ -6,6 +6,7 @@ mod changes;
 mod event;
 mod figures;
 mod member;
+mod memory;
 mod network;
 mod operation;
 mod tags;
@@ -27,6 +28,7 @@ pub use member::{
     Coordinate, Member, MemberStatus, NodeInfo, NodeInfoInterner, NodeName, StatusSince,
     VersionRange,
 };
+pub use memory::MemoryBudget;
 pub use network::{
     Cidr, InvalidAddress, InvalidCidr, JoinAddress, NetworkCommand, NetworkEvent, StreamId,
 };
@@ -82,6 +84,11 @@ pub(crate) fn check_room(field: &'static str, value: usize) -> Result<(), Invali
 /// Checks a time that is added to the clock's: it must be above zero and at most 292 years. Serf takes each of them.
 pub(crate) fn check_duration(field: &'static str, value: Duration) -> Result<(), InvalidField> {
     check_within(field, value, Duration::from_nanos(1)..=DURATION_MAX)
+}
+
+/// Checks a delay, which may be zero, like [`check_duration`].
+pub(crate) fn check_delay(field: &'static str, value: Duration) -> Result<(), InvalidField> {
+    check_within(field, value, Duration::ZERO..=DURATION_MAX)
 }
 
 /// Checks a node's name, which may have up to `bytes_max` bytes.

@@ -9,7 +9,7 @@ use std::str::FromStr;
 use crate::util::address::AddrParts;
 
 /// Identifies a byte stream between this node and another.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId(u64);
 
 impl StreamId {

@@ -75,6 +75,16 @@ impl Socket {
         }
     }
 
+    /// Fixes the size of the kernel's buffers of a TCP socket, which turns off their automatic growth.
+    pub(crate) fn set_buffer_bytes(&self, bytes: usize) {
+        if let Self::Tcp(stream) = self {
+            let socket = socket2::SockRef::from(stream);
+            // The connection works with any buffer size.
+            let _ = socket.set_send_buffer_size(bytes);
+            let _ = socket.set_recv_buffer_size(bytes);
+        }
+    }
+
     /// The error of a failed connection attempt, if there is one.
     pub(crate) fn take_error(&self) -> io::Result<()> {
         let error = match self {

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use crate::model::{
     Event, InvalidField, Member, MemberEvent, MemberEventKind, MemberStatus, NodeName, UserEvent,
-    check_duration,
+    check_delay,
 };
 use crate::name_map::NameMap;
 
@@ -183,6 +183,7 @@ impl Default for Coalescer {
 
 impl Coalescer {
     /// Creates a coalescer. Its windows stay open for `period` at most, and close when no event has come for `quiescent`.
+    /// If either is zero, every event is emitted without delay.
     pub fn new(period: Duration, quiescent: Duration) -> Self {
         let window = Window {
             period,
@@ -200,10 +201,21 @@ impl Coalescer {
         }
     }
 
-    /// Checks that its periods are times that can come.
+    /// Sets other periods for user events than for member events.
+    #[must_use]
+    pub const fn with_user_periods(mut self, period: Duration, quiescent: Duration) -> Self {
+        self.user_window.period = period;
+        self.user_window.quiescent = quiescent;
+        self
+    }
+
+    /// Checks that no period is too long to be added to the clock.
     pub(crate) fn check(&self) -> Result<(), InvalidField> {
-        check_duration("coalescer.period", self.member_window.period)?;
-        check_duration("coalescer.quiescent", self.member_window.quiescent)
+        for window in [self.member_window, self.user_window] {
+            check_delay("coalescer.period", window.period)?;
+            check_delay("coalescer.quiescent", window.quiescent)?;
+        }
+        Ok(())
     }
 
     /// Adds an event.

@@ -16,7 +16,7 @@
 //! whole cluster, they are the only nodes to contact.
 //!
 //! This is the core without I/O. A [`Snapshot`] begins with the content of the file, which a crash or a power failure may
-//! have damaged. It takes events and returns [`SnapshotCommand`]s, at most one write per [`FLUSH_INTERVAL`], with the latest
+//! have damaged. It takes events and returns [`SnapshotCommand`]s, at most one write per flush interval, with the latest
 //! value of each clock.
 //!
 //! Invariants: after an incomplete or unreadable line, or a failed write, the file is replaced before anything is
@@ -33,7 +33,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::{MemberEvent, MemberEventKind, NodeName};
 use crate::util::lossless;
 
-/// Longest delay before new lines are appended.
+/// The default for the longest delay before new lines are appended.
 pub const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 /// Delay before the next attempt after a failed write.
 pub const RETRY_INTERVAL: Duration = Duration::from_secs(30);
@@ -211,6 +211,7 @@ pub struct Snapshot {
     clocks_written: Clocks,
     /// Lines that are not appended yet.
     pending: String,
+    flush_interval: Duration,
     flush_at: Option<Instant>,
     /// Whether the file must be replaced before lines can be appended.
     broken: bool,
@@ -256,6 +257,7 @@ impl Snapshot {
             clocks_written: known.clocks,
             known,
             pending: String::new(),
+            flush_interval: FLUSH_INTERVAL,
             flush_at: (unreadable > 0).then_some(now),
             broken: unreadable > 0,
             file_bytes: content.len() as u64,
@@ -274,6 +276,11 @@ impl Snapshot {
     /// How the run before this one ended.
     pub const fn last_run(&self) -> LastRun {
         self.last_run
+    }
+
+    /// Sets the longest delay before changes are appended. A write that is already scheduled keeps its time.
+    pub const fn set_flush_interval(&mut self, interval: Duration) {
+        self.flush_interval = interval;
     }
 
     /// Records that this node has started.
@@ -324,7 +331,7 @@ impl Snapshot {
         if !self.leaving {
             change(self);
             if !self.due && self.flush_at.is_none() && self.has_news() {
-                self.flush_at = Some(now + FLUSH_INTERVAL);
+                self.flush_at = Some(now + self.flush_interval);
             }
         }
     }

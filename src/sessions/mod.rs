@@ -153,6 +153,8 @@ pub struct Config {
     /// Most memory for everything that waits for clients, in bytes. Beyond it, the oldest records are dropped, long
     /// responses wait, and clients that don't read are closed. Short responses can exceed it until then.
     pub memory_bytes_max: usize,
+    /// Size of the kernel's send and receive buffers of each TCP client, in bytes. `None` lets the kernel tune them.
+    pub socket_buffer_bytes: Option<usize>,
     /// What happens to a client whose outbox is full.
     pub overflow: Overflow,
     /// Most members that have their own series in metrics.
@@ -189,6 +191,7 @@ impl Default for Config {
             handshake_timeout: Duration::from_secs(10),
             outbox_bytes_max: 4 * 1024 * 1024,
             memory_bytes_max: 8 * 1024 * 1024,
+            socket_buffer_bytes: None,
             overflow: Overflow::Drop,
             metrics_members_max: 100,
         }

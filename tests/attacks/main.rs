@@ -19,6 +19,7 @@
     reason = "a test fails by panicking"
 )]
 
+mod budget;
 mod case;
 mod cases;
 #[path = "../common/mod.rs"]
@@ -51,7 +52,7 @@ fn wanted(case: &Case) -> bool {
 }
 
 /// Runs all these cases against one agent.
-fn hold_out(title: &str, setting: Setting, cases: impl IntoIterator<Item = &'static Case>) {
+fn hold_out(title: &str, setting: Setting<'_>, cases: impl IntoIterator<Item = &'static Case>) {
     let mut wanted = cases.into_iter().filter(|case| wanted(case)).peekable();
     if wanted.peek().is_none() {
         return;
@@ -75,12 +76,12 @@ fn hold_out(title: &str, setting: Setting, cases: impl IntoIterator<Item = &'sta
     assert_eq!(wrong, 0, "{title}\n{HEAD}\n{table}");
 }
 
-const ENCRYPTED: Setting = Setting {
+const ENCRYPTED: Setting<'_> = Setting {
     encrypted: true,
     arguments: &[],
     shell: "",
 };
-const OPEN: Setting = Setting {
+const OPEN: Setting<'_> = Setting {
     encrypted: false,
     ..ENCRYPTED
 };
@@ -238,7 +239,7 @@ fn no_single_packet_stream_or_request_holds_a_cluster_of_16000_up() {
 }
 
 /// Runs the cases against Serf, with a new agent for each, as an attack may end it.
-fn compare(title: &str, setting: Setting, cases: &[Case]) {
+fn compare(title: &str, setting: Setting<'_>, cases: &[Case]) {
     for case in cases.iter().filter(|case| wanted(case)) {
         let stage = Stage::start(Kind::Reference, setting);
         println!("{title}: {}", case.run(&stage));

@@ -49,16 +49,16 @@ pub(crate) struct Stage {
 
 /// The settings of a cluster.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Setting {
+pub(crate) struct Setting<'a> {
     pub(crate) encrypted: bool,
     /// Additional arguments of the attacked agent.
-    pub(crate) arguments: &'static [&'static str],
+    pub(crate) arguments: &'a [&'a str],
     /// Shell commands to run before the attacked agent starts.
-    pub(crate) shell: &'static str,
+    pub(crate) shell: &'a str,
 }
 
 impl Stage {
-    pub(crate) fn start(kind: Kind, setting: Setting) -> Self {
+    pub(crate) fn start(kind: Kind, setting: Setting<'_>) -> Self {
         let key = format!("-encrypt={KEY}");
         let key = setting.encrypted.then_some(&*key);
         let (http_port, dns_port) = (free_port(), free_port());

@@ -16,6 +16,7 @@ mod keyrings;
 mod merges;
 mod network;
 mod outsiders;
+mod profiles;
 mod reach;
 mod returns;
 mod star;

@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
+use super::profile::Profile;
 use super::{
     DURATION_MIN, EventScript, Protocol, Report, encrypt_key, format_duration, gossip_addr,
     log_level, parse_duration, rpc_addr,
@@ -30,6 +31,7 @@ use super::{
 use crate::agent::syslog::Facility;
 use crate::gossip::codec::envelope::Label;
 use crate::gossip::codec::keyring;
+use crate::gossip::codec::packet::PACKET_BYTES_RANGE;
 use crate::model::{Cidr, Tags};
 use crate::util::address::{AddrParts, DEFAULT_HTTP_PORT, RpcAddr};
 use crate::util::log_ring::Level;
@@ -57,6 +59,8 @@ pub struct Key {
     pub kind: ValueKind,
     /// Whether the flag's value may contain other bytes than UTF-8: names and tags of nodes may.
     pub takes_any_bytes: bool,
+    /// Whether zero is a value of its own. For other options it means "not set", as in Serf.
+    pub keeps_zero: bool,
     /// The default, as a file or a flag would set it; empty if there is none. The flag of a switch whose default is `true`
     /// sets `false`.
     pub default: &'static str,
@@ -98,11 +102,11 @@ const fn sentence(doc: &'static str) -> &'static str {
 
 /// Reads a field's value, with the row's function if it has one.
 macro_rules! read {
-    ($settings:ident, $report:ident, $key:literal) => {
-        $settings.read($key, $report, Value::read)
+    ($settings:ident, $defaults:ident, $report:ident, $key:literal) => {
+        $settings.read($key, $defaults, $report, Value::read)
     };
-    ($settings:ident, $report:ident, $key:literal, $parse:expr) => {
-        $settings.read($key, $report, |texts| one(texts, $parse))
+    ($settings:ident, $defaults:ident, $report:ident, $key:literal, $parse:expr) => {
+        $settings.read($key, $defaults, $report, |texts| one(texts, $parse))
     };
 }
 
@@ -110,7 +114,7 @@ macro_rules! settings {
     ($($title:literal {$(
         $(#[doc = $doc:literal])*
         $key:literal $(-$flag:literal)? $(= $value:literal)? => $field:ident: $type:ty $(= $default:literal)?
-        $(, by $parse:expr)? $(, any $bytes:ident)? $(, unset $unset:literal)?
+        $(, by $parse:expr)? $(, any $bytes:ident)? $(, keeps $zero:ident)? $(, unset $unset:literal)?
         $(, since $since:literal)?;
     )*})*) => {
         /// Every key, in the order of the documentation.
@@ -122,6 +126,7 @@ macro_rules! settings {
                 value: concat!($($value)?),
                 kind: <$type as Form>::KIND,
                 takes_any_bytes: !concat!($(stringify!($bytes))?).is_empty(),
+                keeps_zero: !concat!($(stringify!($zero))?).is_empty(),
                 default: concat!($($default)?),
                 unset: concat!($($unset)?),
                 since: concat!($($since)?),
@@ -143,11 +148,11 @@ macro_rules! settings {
 
         impl Config {
             /// Reads the settings.
-            pub(super) fn of(settings: Settings, report: &mut Report) -> Self {
+            pub(super) fn of(settings: Settings, defaults: &Settings, report: &mut Report) -> Self {
                 Self {
                     collectors: Vec::new(),
                     syslog: None,
-                    $($($field: read!(settings, report, $key $(, $parse)?),)*)*
+                    $($($field: read!(settings, defaults, report, $key $(, $parse)?),)*)*
                     settings,
                 }
             }
@@ -172,8 +177,9 @@ settings! {
         "tags_file" -"tags-file"="PATH" => tags_file: Option<PathBuf>;
         /// Deprecated. Set a tag named role instead.
         "role" -"role"="ROLE" => role: Option<String>, any bytes;
-        /// Timing profile: lan for a local network, wan for the internet, or local for a single host.
-        "profile" -"profile"="lan|wan|local" => profile: String = "lan", by |text| one_of(text, "lan|wan|local");
+        /// Preset for the timing options: lan for a local network, wan for the internet, local for a single host, metered for
+        /// minimal idle traffic, or fast for failure detection within a second.
+        "profile" -"profile"="lan|wan|local|metered|fast" => profile: Profile = "lan", by str::parse;
         /// Serf protocol version to use, from 2 to 5.
         "protocol" -"protocol"="N" => protocol: u8 = "5", by |text| within(text, 2, 5);
         /// Require this node's name to contain only letters, digits, dashes and dots.
@@ -201,6 +207,9 @@ settings! {
         "replay_on_join" -"replay" => replay_on_join: bool;
         /// File in which to save known members, so that the agent can rejoin the cluster after a restart.
         "snapshot_path" -"snapshot"="PATH" => snapshot_path: Option<PathBuf>;
+        /// Maximum delay before changes are written to the snapshot. A long interval spares flash memory, but a crash loses the
+        /// changes of that period.
+        "snapshot_flush_interval" ="DURATION" => snapshot_flush_interval: Duration = "500ms", since "0.1.0";
         /// Rejoin the members in the snapshot after a restart, even if this node had left the cluster.
         "rejoin_after_leave" -"rejoin" => rejoin_after_leave: bool;
         /// Leave the cluster gracefully on SIGTERM.
@@ -218,6 +227,33 @@ settings! {
         "tombstone_timeout" ="DURATION" => tombstone_timeout: Duration = "24h";
         /// Cluster name for peer discovery over multicast DNS. Agents with the same cluster name join each other automatically.
         "discover" -"discover"="CLUSTER" => discover: Option<String>;
+    }
+    "Timing" {
+        /// Time between failure detection probes. Each probe checks one member.
+        "probe_interval" ="DURATION" => probe_interval: Duration, keeps zero, unset "set by the profile", since "0.1.0";
+        /// Time to wait for an ack before probing indirectly. Must be shorter than probe_interval, and should be longer than the
+        /// round-trip time.
+        "probe_timeout" ="DURATION" => probe_timeout: Duration, keeps zero, unset "set by the profile", since "0.1.0";
+        /// Number of probe intervals that a suspect member has to refute the suspicion, scaled by the logarithm of the cluster size.
+        "suspicion_mult" ="N" => suspicion_mult: u32, by |text| within(text, 1, 1000), keeps zero, unset "set by the profile", since "0.1.0";
+        /// Time between gossip rounds. Nothing is sent while there are no updates.
+        "gossip_interval" ="DURATION" => gossip_interval: Duration, keeps zero, unset "set by the profile", since "0.1.0";
+        /// Number of members that each gossip round is sent to.
+        "gossip_nodes" ="N" => gossip_nodes: usize, by |text| within(text, 1, 1000), keeps zero, unset "set by the profile", since "0.1.0";
+        /// Number of times that an update is gossiped, scaled by the logarithm of the cluster size.
+        "retransmit_mult" ="N" => retransmit_mult: u32, by |text| within(text, 1, 1000), keeps zero, unset "set by the profile", since "0.1.0";
+        /// Time between full state exchanges over TCP. It grows with the cluster size above 32 nodes.
+        "push_pull_interval" ="DURATION" => push_pull_interval: Duration, keeps zero, unset "set by the profile", since "0.1.0";
+        /// Maximum UDP payload of gossip, from 548 to 8972. Should not exceed the path MTU minus the IP and UDP headers.
+        "packet_bytes" ="BYTES" => packet_bytes: usize = "1232", by |text| within(text, *PACKET_BYTES_RANGE.start(), *PACKET_BYTES_RANGE.end()), keeps zero, since "0.1.0";
+        /// Maximum time for which member events are coalesced. 0s disables coalescing, as the fast profile does.
+        "coalesce_period" ="DURATION" => coalesce_period: Duration = "3s", keeps zero, since "0.1.0";
+        /// Coalesced member events are delivered early if no further one occurs for this long.
+        "quiescent_period" ="DURATION" => quiescent_period: Duration = "1s", keeps zero, since "0.1.0";
+        /// Maximum time for which user events are coalesced, if their sender allows it. 0s disables coalescing.
+        "user_coalesce_period" ="DURATION" => user_coalesce_period: Duration = "3s", keeps zero, since "0.1.0";
+        /// Coalesced user events are delivered early if no further one arrives for this long.
+        "user_quiescent_period" ="DURATION" => user_quiescent_period: Duration = "1s", keeps zero, since "0.1.0";
     }
     "Encryption" {
         /// Key for gossip encryption: 16, 24 or 32 bytes, encoded in base64. Use the keygen command to generate one. Keys
@@ -296,6 +332,9 @@ settings! {
         "mdns.disable_ipv6" -"mdns-disable-ipv6" => mdns_disable_ipv6: bool;
     }
     "Limits" {
+        /// Memory that the agent may use, at least 6291456. The limits of all queues and buffers are derived from it, and the agent
+        /// sheds load when it reaches one.
+        "memory_budget_bytes" -"memory-budget"="BYTES" => memory_budget_bytes: Option<usize>, unset "the cgroup's limit or a quarter of system memory, whichever is less", since "0.1.0";
         /// Maximum size of a user event's name and payload, up to 9216. Must be the same on all nodes.
         "user_event_size_limit" ="BYTES" => user_event_size_limit: usize = "512", by |text| within(text, 1, 9216);
         /// Maximum size of a query, up to 65507.
@@ -304,25 +343,25 @@ settings! {
         "query_response_size_limit" ="BYTES" => query_response_size_limit: usize = "1024";
         /// Maximum number of open incoming queries, from 64 to 1000000. At the limit, the oldest query from the busiest sender is
         /// dropped.
-        "received_queries_max" ="N" => received_queries_max: usize = "8192", by |text| within(text, 64, 1000000), since "0.1.0";
+        "received_queries_max" ="N" => received_queries_max: usize, by |text| within(text, 64, 1000000), unset "derived from the memory budget, up to 8192", since "0.1.0";
         /// Memory limit for the history of user events that is sent to joining nodes, from 65536 to 5242880.
-        "event_history_bytes" ="BYTES" => event_history_bytes: usize = "2097152", by |text| within(text, 65536, 5242880), since "0.1.0";
+        "event_history_bytes" ="BYTES" => event_history_bytes: usize, by |text| within(text, 65536, 5242880), unset "derived from the memory budget, up to 2097152", since "0.1.0";
         /// Maximum number of members that this node has heard about but not yet reached, from 256 to 1000000. Must be larger than
         /// the cluster.
-        "unverified_nodes_max" ="N" => unverified_nodes_max: usize = "16384", by |text| within(text, 256, 1000000), since "0.1.0";
+        "unverified_nodes_max" ="N" => unverified_nodes_max: usize, by |text| within(text, 256, 1000000), unset "derived from the memory budget, up to 16384", since "0.1.0";
         /// Maximum number of concurrent client connections.
-        "rpc_max_clients" -"rpc-max-clients"="N" => rpc_max_clients: usize = "65536", since "0.1.0";
+        "rpc_max_clients" -"rpc-max-clients"="N" => rpc_max_clients: usize, unset "derived from the memory budget, up to 65536", since "0.1.0";
         /// Time within which a new client must complete the handshake and authenticate.
         "rpc_handshake_timeout" -"rpc-handshake-timeout"="DURATION" => rpc_handshake_timeout: Duration = "10s", since "0.1.0";
         /// Maximum number of unauthenticated connections, from 1 to 65536. At the limit, the oldest one is closed.
-        "rpc_max_handshakes" ="N" => rpc_max_handshakes: usize = "1024", by |text| within(text, 1, 65536), since "0.1.0";
+        "rpc_max_handshakes" ="N" => rpc_max_handshakes: usize, by |text| within(text, 1, 65536), unset "derived from the memory budget, up to 1024", since "0.1.0";
         /// Maximum number of event filters per client, from 1 to 1000000.
-        "rpc_filters_max" ="N" => rpc_filters_max: usize = "4096", by |text| within(text, 1, 1000000), since "0.1.0";
+        "rpc_filters_max" ="N" => rpc_filters_max: usize, by |text| within(text, 1, 1000000), unset "derived from the memory budget, up to 4096", since "0.1.0";
         /// Memory limit for the events queued for one client. When it is exceeded, rpc_overflow applies.
-        "rpc_queue_bytes" ="BYTES" => rpc_queue_bytes: usize = "4194304", since "0.1.0";
+        "rpc_queue_bytes" ="BYTES" => rpc_queue_bytes: usize, unset "derived from the memory budget, up to 4194304", since "0.1.0";
         /// Memory limit for all data queued for clients. When it is exceeded, clients that are not reading are disconnected and
         /// the oldest events are dropped.
-        "rpc_memory_bytes" ="BYTES" => rpc_memory_bytes: usize, unset "8388608 or 1/64 of system memory, whichever is less", since "0.1.0";
+        "rpc_memory_bytes" ="BYTES" => rpc_memory_bytes: usize, unset "derived from the memory budget, up to 8388608", since "0.1.0";
         /// What to do when a client's event queue is full: drop events or disconnect the client.
         "rpc_overflow" ="drop|disconnect" => rpc_overflow: String = "drop", by |text| one_of(text, "drop|disconnect"), since "0.1.0";
         /// Maximum number of members with per-member metrics. Failed members take priority.
@@ -372,7 +411,8 @@ impl Settings {
         let is_void = match (&texts[..], key.kind) {
             (texts, ValueKind::List | ValueKind::Map) => texts.is_empty(),
             ([text], _) => match text.as_str() {
-                "" | "0" | "0s" => true,
+                "" => true,
+                "0" | "0s" => !key.keeps_zero,
                 text => text == "false" && key.default != "true",
             },
             _ => true,
@@ -456,14 +496,15 @@ impl Settings {
     fn read<T: Default>(
         &self,
         path: &str,
+        defaults: &Self,
         report: &mut Report,
         read: impl Fn(&[Secret]) -> Result<T, String>,
     ) -> T {
         let value = self.0.get(path).map(|texts| read(texts)).transpose();
         let value = value.unwrap_or_else(|error| {
             report.refuse(path, error);
-            let key = keys().find(|key| key.path == path && key.kind == ValueKind::Number)?;
-            read(&[key.default.into()]).ok()
+            keys().find(|key| key.path == path && key.kind == ValueKind::Number)?;
+            read(defaults.0.get(path)?).ok()
         });
         value.unwrap_or_default()
     }
@@ -484,10 +525,10 @@ macro_rules! forms {
 
 forms! {
     Switch: bool;
-    Number: u8 usize;
+    Number: u8 u32 usize;
     Duration: Duration;
     Map: Tags;
-    Text: String PathBuf AddrParts RpcAddr Label Level;
+    Text: String PathBuf AddrParts RpcAddr Label Level Profile;
     Secret: Secret keyring::Key;
 }
 

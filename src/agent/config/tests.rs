@@ -14,6 +14,7 @@ use crate::model::KeyOperation;
 use crate::util::log_ring::Level;
 use crate::{client, rpc};
 
+mod derived;
 mod wrong;
 
 /// Creates a directory with these files; returns it, and their paths in the same order.
@@ -80,7 +81,7 @@ fn nothing_set_gives_the_defaults() {
     assert_eq!(rpc_addr.as_deref(), Some("127.0.0.1:7373"));
     assert_eq!(config.log_level, Some(Level::Info));
     assert_eq!(config.protocol, 5);
-    assert_eq!(config.profile, "lan");
+    assert_eq!(config.profile, Profile::Lan);
     assert_eq!(config.query_size_limit, 1024);
     assert_eq!(config.query_response_size_limit, 1024);
     assert_eq!(config.user_event_size_limit, 512);
@@ -245,7 +246,7 @@ fn later_files_and_then_the_command_line_win() {
         config.event_handlers,
         expected.map(|text| text.parse().unwrap())
     );
-    assert_eq!(config.profile, "wan");
+    assert_eq!(config.profile, Profile::Wan);
     assert_eq!(
         warnings,
         ["role is deprecated: set the tag role=r2 instead"]

@@ -288,7 +288,7 @@ fn the_oldest_events_make_room_and_are_counted() {
     assert_eq!(scene.started(), ["hung 0"]);
     scene.end(0);
     assert_eq!(scene.started(), ["hung 3"]);
-    let payload = vec![0; QUEUE_BYTES_MAX / 2];
+    let payload = vec![0; MemoryBudget::UNLIMITED.handler_queue_bytes() / 2];
     for ltime in 1..4 {
         scene.hear(Event::User(UserEvent {
             ltime,

@@ -36,10 +36,8 @@ const COMPARED_AFTER: Duration = Duration::from_millis(500);
 const COMPARED_PER_PAIR: Duration = Duration::from_micros(4);
 /// Largest list of nodes in which this one is looked for, in bytes: that of some 10,000. It takes up to a millisecond or two.
 const LISTED_BYTES_MAX: usize = 1024 * 1024;
-/// Others that wait get the same state until so much is sent, in bytes.
-pub(crate) const SHARED_BYTES_MAX: usize = 256 * 1024;
-/// No push/pull is answered while more than this waits to be written to streams, in bytes.
-pub const WRITTEN_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Waiting requests are answered with the same encoded state up to this total, in bytes before compression.
+pub(crate) const SHARED_BYTES_MAX: usize = 1024 * 1024;
 
 /// A new node tries so often to ask members that answer its pings.
 const UNASKED_MAX: u8 = 5;
@@ -315,7 +313,7 @@ impl PushPulls {
             let error = "it looks for another node, which had this address before";
             return cx.act(Action::Refuse(id, Reason::NotAllowed, error));
         }
-        if written > WRITTEN_BYTES_MAX {
+        if written > cx.memory.unsent_stream_bytes() {
             let error = "too much is being sent";
             return cx.act(Action::Refuse(id, Reason::TooMany, error));
         }
@@ -394,12 +392,7 @@ fn member_to_ask(
 }
 
 /// Encodes this node's state: all known nodes that other agents accept, and the delegate's part.
-pub(crate) fn encode_state(
-    cx: &mut Context,
-    members: &Members,
-    join: bool,
-    user_state: &[u8],
-) -> Vec<u8> {
+pub(crate) fn encode_state(members: &Members, join: bool, user_state: &[u8]) -> Vec<u8> {
     // This node comes first: that identifies the sender, and there may be no room for all nodes.
     let nodes = members.nodes.iter();
     let nodes = nodes.filter(|node| node.info.name != members.name && node.can_be_sent());
@@ -408,5 +401,5 @@ pub(crate) fn encode_state(
         .map(Node::claim);
     let mut state = Vec::new();
     encode_extended_push_pull(join, Extensions::EMPTY, nodes, user_state, &mut state);
-    cx.envelope.compressed(state).into_owned()
+    state
 }

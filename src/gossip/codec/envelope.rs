@@ -26,6 +26,9 @@ use crate::util::msgpack;
 use crate::util::msgpack::RawWriter;
 use crate::util::msgpack::value::{Bytes, or_zero};
 
+/// The default packet size, in bytes. With IPv6 and UDP headers it is 1,280 bytes, the smallest MTU of IPv6 and of common tunnels, so
+/// packets are not fragmented. (memberlist's `UDPBufferSize` is 1,400, which is too much for WireGuard.)
+pub(in crate::gossip) const PACKET_BYTES_DEFAULT: usize = 1280 - 48;
 /// Longest label, in bytes. Its length is encoded as one byte.
 pub const LABEL_BYTES_MAX: usize = 255;
 
@@ -101,6 +104,8 @@ pub struct EnvelopeConfig {
     pub encryption: EncryptionVersion,
     /// Whether to compress messages if that makes them smaller.
     pub compress: bool,
+    /// Size up to which UDP payloads are filled, in bytes: 548 to 8972. Longer events and queries are sent over streams.
+    pub packet_bytes: usize,
     /// Whether a node with keys rejects unencrypted data.
     pub verify_incoming: bool,
     /// Whether a node with keys encrypts what it sends.
@@ -117,6 +122,7 @@ impl Default for EnvelopeConfig {
             keyring: None,
             encryption: EncryptionVersion::default(),
             compress: true,
+            packet_bytes: PACKET_BYTES_DEFAULT,
             verify_incoming: true,
             verify_outgoing: true,
             skip_inbound_label_check: false,
@@ -241,12 +247,70 @@ pub(in crate::gossip) fn compress(message: &[u8], keep: bool) -> Option<Vec<u8>>
         encoder.reset();
         ENCODER.set(Some(encoder));
     }
+    wrap_compressed(&packed, message.len())
+}
+
+/// Wraps LZW data in a `compress` message. Returns `None` unless the result is shorter than the original of `plain_bytes`.
+fn wrap_compressed(packed: &[u8], plain_bytes: usize) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(packed.len() + 16);
     out.push(MessageType::Compress as u8);
     let mut writer = RawWriter(&mut out);
     writer.map(2).word("Algo").uint(ALGORITHM_LZW.into());
-    writer.word("Buf").bytes(&packed);
-    (out.len() < message.len()).then_some(out)
+    writer.word("Buf").bytes(packed);
+    (out.len() < plain_bytes).then_some(out)
+}
+
+/// Compresses a message incrementally, so that a large message does not stall the event loop.
+pub(in crate::gossip) struct Compression {
+    /// Created by the first step, because its tables are large and many messages may wait.
+    encoder: Option<Encoder>,
+    message: Vec<u8>,
+    /// Bytes of the message that the encoder has consumed.
+    consumed: usize,
+    packed: Vec<u8>,
+}
+
+impl Compression {
+    pub(in crate::gossip) const fn new(message: Vec<u8>) -> Self {
+        Self {
+            encoder: None,
+            message,
+            consumed: 0,
+            packed: Vec::new(),
+        }
+    }
+
+    /// Length of the uncompressed message, in bytes.
+    pub(in crate::gossip) const fn message_bytes(&self) -> usize {
+        self.message.len()
+    }
+
+    /// Compresses up to `bytes` more. After the last step, returns the compressed message, or the original if that is shorter.
+    pub(in crate::gossip) fn step(&mut self, bytes: usize) -> Option<Vec<u8>> {
+        let new = || Encoder::new(BitOrder::Lsb, LITERAL_BITS);
+        let encoder = self.encoder.get_or_insert_with(new);
+        let end = self.message.len().min(self.consumed.saturating_add(bytes));
+        let is_last = end == self.message.len();
+        if is_last {
+            encoder.finish();
+        }
+        // weezl's `into_vec` adapter never returns unless the input is finished, so the encoder is driven by hand.
+        let mut buffer = [0; 4096];
+        let compressed = loop {
+            let input = self.message.get(self.consumed..end).unwrap_or_default();
+            let step = encoder.encode_bytes(input, &mut buffer);
+            self.consumed += step.consumed_in;
+            self.packed
+                .extend(buffer.get(..step.consumed_out).unwrap_or_default());
+            match step.status {
+                Ok(LzwStatus::Done) => break wrap_compressed(&self.packed, self.message.len()),
+                Ok(_) if !is_last && self.consumed == end => return None,
+                Ok(_) if step.consumed_in + step.consumed_out > 0 => {}
+                Ok(_) | Err(_) => break None,
+            }
+        };
+        Some(compressed.unwrap_or_else(|| std::mem::take(&mut self.message)))
+    }
 }
 
 /// Decompresses the body of a compressed message into `out`, which is cleared first. The limit is `bytes_max`.
@@ -443,6 +507,13 @@ mod tests {
                 prop_assert_eq!(&compressed[1..], &body);
             }
             prop_assert_eq!(unpack(&body, 20_000).unwrap(), message);
+        }
+
+        #[test]
+        fn incremental_compression_matches_one_shot(message in proptest::collection::vec(0u8..8, 1..20_000), bytes in 1usize..30_000) {
+            let mut compression = Compression::new(message.clone());
+            let result = (0..message.len().div_ceil(bytes)).find_map(|_| compression.step(bytes));
+            prop_assert_eq!(result, Some(compress(&message, false).unwrap_or(message)));
         }
 
         #[test]

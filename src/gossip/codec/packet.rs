@@ -6,6 +6,8 @@
 //!
 //! Source: hashicorp/memberlist, `net.go` (`ingestPacket`, `rawSendMsgPacket`) and `util.go` (`makeCompoundMessages`).
 
+use std::ops::RangeInclusive;
+
 use rand::CryptoRng;
 use zeroize::{Zeroizing, zeroize_bytes};
 
@@ -13,10 +15,10 @@ use super::encryption::DecryptError;
 use super::envelope::{DecompressError, Envelope, LabelError, compress, decompress};
 use super::message::{MessageType, WireError};
 
-/// Packets should not exceed this size in bytes, so that networks don't fragment them: with the headers of IPv6 and UDP
-/// it is 1,280 bytes, the smallest MTU of IPv6 and of common tunnels. (memberlist's `UDPBufferSize` is 1,400, which is
-/// too much for WireGuard.)
-pub const PACKET_BYTES_BUDGET: usize = 1280 - 48;
+/// The default of [`EnvelopeConfig::packet_bytes`](super::envelope::EnvelopeConfig::packet_bytes).
+pub const PACKET_BYTES_BUDGET: usize = super::envelope::PACKET_BYTES_DEFAULT;
+/// The packet sizes that can be configured: from the datagram that every IPv4 host accepts, to a jumbo frame.
+pub const PACKET_BYTES_RANGE: RangeInclusive<usize> = 576 - 28..=9000 - 28;
 /// Largest packet that UDP can carry, in bytes.
 pub const PACKET_BYTES_MAX: usize = 65_507;
 /// Most bytes to which a packet can be decompressed, and all messages in it together. Serf does not compress packets that would be
@@ -305,15 +307,14 @@ impl Envelope {
         Messages::read(bytes)
     }
 
-    /// Bytes available for messages, including [`COMPOUND_ENTRY_BYTES`] for each, in a packet of
-    /// [`PACKET_BYTES_BUDGET`].
+    /// Bytes available for messages, including [`COMPOUND_ENTRY_BYTES`] for each, in a packet of the configured size.
     pub fn packet_room(&self) -> usize {
         let encryption = self
             .outgoing_ciphers()
             .map_or(0, |_| self.config.encryption.overhead());
         let label = self.config.label.overhead();
         // A compound begins with its type and the number of messages.
-        PACKET_BYTES_BUDGET - label - encryption - CHECKSUM_HEADER_BYTES - 2
+        self.config.packet_bytes - label - encryption - CHECKSUM_HEADER_BYTES - 2
     }
 
     /// Encodes messages, type bytes included, as packets for a node that supports memberlist's protocol up to

@@ -28,11 +28,13 @@ use crate::util::msgpack::frame::{Scanner, TooLong};
 
 /// Most bytes kept for a stream, also after decompression.
 pub const STREAM_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Longest message that is compressed, in bytes. This takes a fraction of a millisecond. Longer ones would hold up the event
-/// loop, and a node that hundreds join at once could not answer them all.
-pub const COMPRESSED_BYTES_MAX: usize = 16 * 1024;
+/// Bytes that are compressed in one call, which takes a fraction of a millisecond. Longer messages are compressed incrementally
+/// before they are sealed.
+pub const COMPRESSED_PER_CALL: usize = 16 * 1024;
 /// Number of bytes decrypted, decompressed or looked at in one call.
 pub const BYTES_PER_CALL: usize = 64 * 1024;
+/// Approximate size of the tables of an LZW decoder, in bytes.
+const DECODER_BYTES: usize = 64 * 1024;
 /// Additional cost of trying a key, in bytes.
 const TRY_BYTES: usize = 512;
 /// Longest encrypted message, and longest user state (memberlist's `maxPushStateBytes`), in bytes.
@@ -133,6 +135,8 @@ pub struct StreamReader {
     /// The current layer is complete, so no more bytes will be added to it.
     whole: bool,
     busy: bool,
+    /// The longest message, before and after decompression.
+    bytes_max: usize,
 }
 
 enum Stage {
@@ -170,7 +174,12 @@ enum Step {
 
 impl StreamReader {
     /// Creates a reader for what `speaker` sends.
-    pub const fn new(speaker: StreamEnd) -> Self {
+    pub fn new(speaker: StreamEnd) -> Self {
+        Self::with_limit(speaker, STREAM_BYTES_MAX)
+    }
+
+    /// Creates a reader that rejects messages longer than `bytes_max`, or than [`STREAM_BYTES_MAX`] if that is less.
+    pub fn with_limit(speaker: StreamEnd, bytes_max: usize) -> Self {
         Self {
             stage: match speaker {
                 StreamEnd::Opener => Stage::Label,
@@ -181,6 +190,7 @@ impl StreamReader {
             seen: 0,
             whole: false,
             busy: false,
+            bytes_max: bytes_max.min(STREAM_BYTES_MAX),
         }
     }
 
@@ -192,7 +202,7 @@ impl StreamReader {
     /// Size in bytes.
     pub fn held(&self) -> usize {
         let unpacked = match &self.stage {
-            Stage::Decompress(unpacking) => unpacking.out.len(),
+            Stage::Decompress(unpacking) => unpacking.out.len() + DECODER_BYTES,
             _ => 0,
         };
         self.bytes.len() + unpacked
@@ -222,8 +232,8 @@ impl StreamReader {
                 Step::Again(_) => break true,
                 Step::Wait if self.seen < self.bytes.len() => break true,
                 Step::Wait if self.whole => return Err(StreamError::Truncated),
-                Step::Wait if self.seen > STREAM_BYTES_MAX => {
-                    return Err(StreamError::TooLarge(STREAM_BYTES_MAX));
+                Step::Wait if self.seen > self.bytes_max => {
+                    return Err(StreamError::TooLarge(self.bytes_max));
                 }
                 Step::Wait => break false,
                 Step::Done(message) => {
@@ -273,9 +283,9 @@ impl StreamReader {
                 self.look_further();
                 Ok(Step::Next(Stage::Inner))
             }
-            Stage::Inner if kind == MessageType::Compress as u8 => Ok(Step::Next(
-                Stage::Compressed(Scanner::new(STREAM_BYTES_MAX)),
-            )),
+            Stage::Inner if kind == MessageType::Compress as u8 => {
+                Ok(Step::Next(Stage::Compressed(Scanner::new(self.bytes_max))))
+            }
             Stage::Inner => begin_message(kind),
             Stage::Compressed(_) | Stage::Decompress(_) => self.decompress(kind),
             _ => self.read_message(kind),
@@ -289,7 +299,8 @@ impl StreamReader {
             return Ok(Step::Wait);
         };
         let [_, announced @ ..] = *header;
-        let length = length(u32::from_be_bytes(announced).into(), STATE_BYTES_MAX)?;
+        let bytes_max = self.bytes_max.min(STATE_BYTES_MAX);
+        let length = length(u32::from_be_bytes(announced).into(), bytes_max)?;
         let Some(payload) = rest.get(..length) else {
             return Ok(Step::Wait);
         };
@@ -314,7 +325,7 @@ impl StreamReader {
             self.bytes.truncate(end);
             self.whole = true;
             let body = self.bytes.get(body..).unwrap_or_default();
-            let unpacking = Decompression::new(body, STREAM_BYTES_MAX)?;
+            let unpacking = Decompression::new(body, self.bytes_max)?;
             self.stage = Stage::Decompress(Box::new(unpacking));
         }
         let Stage::Decompress(unpacking) = &mut self.stage else {
@@ -347,7 +358,8 @@ impl StreamReader {
                     *missing -= 1;
                     *scanner = Scanner::new(NODE_BYTES_MAX);
                 }
-                let end = push_pull.user_at + length(push_pull.user_state_len, STATE_BYTES_MAX)?;
+                let bytes_max = self.bytes_max.min(STATE_BYTES_MAX);
+                let end = push_pull.user_at + length(push_pull.user_state_len, bytes_max)?;
                 Ok(Step::Next(Stage::UserState(std::mem::take(push_pull), end)))
             }
             Stage::UserState(push_pull, end) if self.bytes.len() >= *end => {
@@ -607,8 +619,8 @@ pub fn encode_user(message: &[u8], out: &mut Vec<u8>) {
 }
 
 impl Envelope {
-    /// Encodes `message`, which includes its type byte, for the other end of a stream: adds compression, encryption and
-    /// the label header.
+    /// Encodes `message`, which includes its type byte, for the other end of a stream: adds compression (up to
+    /// [`COMPRESSED_PER_CALL`]), encryption and the label header.
     ///
     /// The generator must be unpredictable.
     pub fn seal_stream<'m, R: CryptoRng + ?Sized>(
@@ -643,7 +655,7 @@ impl Envelope {
     ) -> Cow<'m, [u8]> {
         let message = message.into();
         let is_plain = message.first() != Some(&(MessageType::Compress as u8));
-        let compress_it = self.config.compress && is_plain && message.len() <= COMPRESSED_BYTES_MAX;
+        let compress_it = self.config.compress && is_plain && message.len() <= COMPRESSED_PER_CALL;
         let compressed = compress_it.then(|| compress(&message, false)).flatten();
         compressed.map_or(message, Cow::Owned)
     }

@@ -15,7 +15,6 @@ use log::{debug, info, warn};
 use crate::gossip::action::{Action, Purpose};
 use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::{Ack, Message, NodeState, Ping};
-use crate::gossip::codec::packet::PACKET_BYTES_BUDGET;
 use crate::gossip::context::Context;
 use crate::gossip::diagnostics::journal::{Answer, HardProbe, Note, Tcp};
 use crate::gossip::event::GossipEvent;
@@ -270,7 +269,7 @@ impl Probes {
     /// Notes what was sent because of a ping. To a member, the rest of the packet is filled with news.
     fn note_answered(&mut self, cx: &Context, before: u64, member: Option<NodeId>) {
         let sent = match member {
-            Some(_) => PACKET_BYTES_BUDGET,
+            Some(_) => cx.envelope.config.packet_bytes,
             None => usize::try_from(cx.counters.bytes_out - before).unwrap_or(usize::MAX),
         };
         self.room = self.room.saturating_sub(sent);

@@ -5,10 +5,9 @@ use std::collections::HashSet;
 use super::*;
 use crate::gossip::action::{Exchange, Purpose};
 use crate::gossip::anti_entropy::merge::{NEWS_PER_TURN, PUSH_PULLS_MAX};
-use crate::gossip::anti_entropy::push_pull::WRITTEN_BYTES_MAX;
 use crate::gossip::codec::message::{Claim, NodeState, PushPullHeader};
 use crate::gossip::codec::stream::{StreamEnd, StreamMessage, StreamReader, encode_push_pull};
-use crate::gossip::transport::streams::{ACCEPTED_MAX, HELD_BYTES_MAX};
+use crate::gossip::transport::streams::ACCEPTED_MAX;
 use crate::model::StreamId;
 use crate::util::work::{Clock, late};
 
@@ -582,25 +581,6 @@ fn of_too_many_push_pulls_the_latest_are_answered_first() {
     assert_eq!(scene.gossip.counters().streams_failed, 4);
 }
 
-#[test]
-fn the_memory_of_streams_is_bounded() {
-    let mut scene = Scene::new();
-    // Each announces 16 MiB and sends most of it.
-    let header = b"\x08\x81\xaaUserMsgLen\xce\x01\x00\x00\x00";
-    let flood = vec![0; 1024 * 1024];
-    for number in 0..10 {
-        let stream = accept(&mut scene, number);
-        receive(&mut scene, stream, header);
-        for _ in 0..15 {
-            receive(&mut scene, stream, &flood);
-            assert!(scene.gossip.held_bytes() <= HELD_BYTES_MAX + flood.len());
-        }
-    }
-    assert!(scene.gossip.counters().streams_failed >= 5);
-    scene.wait(Duration::from_secs(11));
-    assert_eq!(scene.gossip.held_bytes(), 0);
-}
-
 /// Another node answers the ping on this stream, with a number that is wrong by so much. Returns the stream that follows.
 fn prove(scene: &mut Scene, stream: StreamId, wrong_by: u32) -> StreamId {
     scene.tell(NetworkEvent::Connected { stream });
@@ -744,33 +724,8 @@ fn nodes_that_are_long_are_merged_in_more_turns() {
 }
 
 #[test]
-fn unread_states_are_bounded() {
-    let mut scene = Scene::new();
-    let bytes = push_pull(&scene, StreamEnd::Opener, false, &[]);
-    let state = vec![7; codec::stream::USER_STATE_BYTES_MAX];
-    for number in 0..40 {
-        let stream = accept(&mut scene, number);
-        receive(&mut scene, stream, &bytes);
-        scene.gossip.send_state(scene.now, stream, &state);
-        scene.wait(Duration::ZERO);
-        scene.commands();
-    }
-    assert!(scene.gossip.written_bytes() <= WRITTEN_BYTES_MAX + 2 * state.len());
-    assert!(scene.gossip.counters().streams_failed > 30);
-    scene.wait(Duration::from_secs(11));
-    assert_eq!(scene.gossip.written_bytes(), 0);
-    let stream = accept(&mut scene, 99);
-    receive(&mut scene, stream, &bytes);
-    assert!(
-        scene
-            .events()
-            .contains(&GossipEvent::LocalStateRequested(stream))
-    );
-}
-
-#[test]
 fn a_state_is_never_larger_than_others_take() {
-    let mut scene = Scene::new();
+    let mut scene = Scene::configured(|config| config.envelope.compress = false);
     let meta = [9; 512];
     for number in 0..8_000u32 {
         let name = format!("{number:01300}");

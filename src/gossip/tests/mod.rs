@@ -11,6 +11,7 @@ mod packets;
 mod probes;
 mod remembered;
 mod states;
+mod streams;
 mod unverified;
 
 use std::net::SocketAddr;

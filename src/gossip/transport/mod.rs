@@ -1,4 +1,5 @@
 //! TCP streams to other nodes, and the user messages that are sent over them.
 
+mod deadline;
 pub(crate) mod reliable;
 pub(crate) mod streams;

@@ -1,20 +1,25 @@
-//! Streams to and from other nodes: their purpose, their deadlines and the bytes held for them.
+//! TCP streams to and from other nodes: their purposes, deadlines and memory.
 //!
-//! A stream that this node opened sends one message and waits for the reply. An accepted stream is read until it has
-//! delivered one message, which is answered; then it is closed. Every stream has a deadline, and the bytes held for all
-//! of them are bounded. If there are too many accepted streams, one is reset: the one that has sent nothing for
-//! longest, otherwise the one that has been incomplete for longest. Received bytes are decoded in slices, one stream
-//! per turn. Source: hashicorp/memberlist, `net.go` (`handleConn`, `sendAndReceiveState`, `sendPingAndWaitForAck`).
+//! An outbound stream sends one message and waits for the reply. An inbound stream is read until it has delivered one message, which
+//! is answered; then it is closed. Large messages are decoded and compressed incrementally, so that no stream stalls the event loop.
+//!
+//! Three limits protect the node from untrusted peers:
+//! - Time: a stream must keep making [progress](super::deadline).
+//! - Number: a new inbound stream evicts the oldest one that has sent nothing, or else the oldest incomplete one.
+//! - Memory: when received bytes exceed their share of the memory budget, the largest incomplete inbound stream is closed.
+//!
+//! Source: hashicorp/memberlist, `net.go` (`handleConn`, `sendAndReceiveState`, `sendPingAndWaitForAck`).
 
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
-use std::time::Instant;
 
 use log::{debug, error};
 
+use super::deadline::Progress;
 use crate::gossip::action::{Action, Broken, Exchange, Purpose, Received};
+use crate::gossip::codec::envelope::Compression;
 use crate::gossip::codec::message::{ErrorMessage, PushPullHeader};
-use crate::gossip::codec::stream::{StreamEnd, StreamMessage, StreamReader};
+use crate::gossip::codec::stream::{COMPRESSED_PER_CALL, StreamEnd, StreamMessage, StreamReader};
 use crate::gossip::config::Admission;
 use crate::gossip::context::Context;
 use crate::gossip::diagnostics::journal::Tcp;
@@ -24,11 +29,9 @@ use crate::gossip::timing::Timer;
 use crate::model::{NO_HTTP, NetworkCommand, StreamId, is_http, no_rpc};
 use crate::util::timer_wheel::TimerKey;
 
-/// Most accepted streams at once.
+/// The most inbound streams, if the memory budget allows that many connections.
 pub const ACCEPTED_MAX: usize = 512;
-/// Most bytes held for all streams and push/pulls together.
-pub const HELD_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// While a stream holds no more than this, in bytes, it is not checked against that limit: together these are 2 MiB.
+/// Streams that hold at most this many bytes are exempt from the memory limit, so that pings always get through.
 const LITTLE_BYTES: usize = 4 * 1024;
 
 /// What a stream is waiting for.
@@ -53,7 +56,9 @@ struct Stream {
     /// How far an attempt to reach a node came, if its end does not tell.
     outcome: Option<Tcp>,
     timer: TimerKey,
-    since: Instant,
+    progress: Progress,
+    /// Whether the message for this stream is still being compressed. Closing the stream waits for it.
+    awaits_compression: bool,
     /// Number of bytes written.
     written: usize,
     /// Whether nothing was received.
@@ -81,6 +86,8 @@ pub(crate) struct Streams {
     streams: HashMap<StreamId, Stream>,
     /// Streams with unprocessed bytes, which wait for the next turn.
     busy: VecDeque<StreamId>,
+    /// Large messages that are being compressed, each with the streams that it is for.
+    compressing: VecDeque<(Compression, Vec<StreamId>)>,
     /// What the delegate says of this node in acks.
     pub(crate) presence: Vec<u8>,
 }
@@ -99,14 +106,22 @@ impl Streams {
             .sum()
     }
 
-    /// Bytes written to those that are still open.
+    /// Bytes written to open streams, including messages that are still being compressed.
     pub(crate) fn written(&self) -> usize {
-        self.streams.values().map(|stream| stream.written).sum()
+        let queued = self.compressing.iter();
+        let queued = queued.map(|(compression, _)| compression.message_bytes());
+        let written = self.streams.values().map(|stream| stream.written);
+        written.chain(queued).sum()
     }
 
-    /// Whether received bytes wait for the next turn.
+    /// Whether a large message is being compressed.
+    pub(crate) fn is_compressing(&self) -> bool {
+        !self.compressing.is_empty()
+    }
+
+    /// Whether there are bytes left to decode or compress.
     pub(crate) fn has_work(&self) -> bool {
-        !self.busy.is_empty()
+        !self.busy.is_empty() || self.is_compressing()
     }
 
     /// Whether this node joins by the push/pull that it began on this stream; `None` if there is none.
@@ -141,12 +156,13 @@ impl Streams {
         };
         let stream = Stream {
             role,
-            reader: StreamReader::new(speaker),
+            reader: StreamReader::with_limit(speaker, cx.memory.stream_message_bytes()),
             peer,
             connected: accepted,
             outcome: None,
             timer: cx.timers.insert(until, Timer::Stream(id)),
-            since: cx.now,
+            progress: Progress::new(cx.now),
+            awaits_compression: false,
             written: 0,
             silent: true,
             ended: None,
@@ -164,9 +180,11 @@ impl Streams {
     ) {
         cx.counters.streams_accepted += 1;
         let accepted = self.streams.iter().filter(|(id, _)| id.is_accepted());
-        if self.streams.len() >= ACCEPTED_MAX && accepted.clone().count() >= ACCEPTED_MAX {
+        let limit = ACCEPTED_MAX.min(cx.memory.connections());
+        if self.streams.len() >= limit && accepted.clone().count() >= limit {
             let waiting = accepted.filter(|(_, stream)| matches!(stream.role, Role::Accepted));
-            let silent = waiting.min_by_key(|(_, stream)| (!stream.silent, stream.since));
+            let silent =
+                waiting.min_by_key(|(_, stream)| (!stream.silent, stream.progress.opened()));
             let silent = silent.map(|(id, _)| *id);
             cx.counters.streams_refused += 1;
             cx.refusals.add(from, STREAM, Reason::TooMany);
@@ -206,13 +224,73 @@ impl Streams {
         if stream.ended.is_some() {
             return self.take(cx, id).map(|stream| stream.role);
         }
-        cx.command(NetworkCommand::Close { stream: id });
+        if !stream.awaits_compression {
+            cx.command(NetworkCommand::Close { stream: id });
+        }
         stream.reader = StreamReader::new(StreamEnd::Accepter);
         Some(std::mem::replace(&mut stream.role, Role::Closing))
     }
 
-    /// Writes a message in its envelope.
+    /// Writes the one message that this end of a stream sends.
     pub(crate) fn write(&mut self, cx: &mut Context, id: StreamId, message: &[u8]) {
+        if message.len() > COMPRESSED_PER_CALL {
+            self.write_to_all(cx, &[id], message.to_vec());
+        } else {
+            self.seal_and_write(cx, id, message);
+        }
+    }
+
+    /// Writes the same message to several streams, compressing it only once.
+    pub(crate) fn write_to_all(&mut self, cx: &mut Context, ids: &[StreamId], message: Vec<u8>) {
+        if !cx.envelope.config.compress {
+            return self.write_compressed(cx, ids, &message);
+        }
+        let mut compression = Compression::new(message);
+        // A short message does not wait behind long ones.
+        if compression.message_bytes() <= COMPRESSED_PER_CALL
+            && let Some(message) = compression.step(COMPRESSED_PER_CALL)
+        {
+            return self.write_compressed(cx, ids, &message);
+        }
+        for id in ids {
+            if let Some(stream) = self.streams.get_mut(id) {
+                stream.awaits_compression = true;
+            }
+        }
+        self.compressing.push_back((compression, ids.to_vec()));
+    }
+
+    /// Compresses for one time slice, or until one message is complete and written.
+    pub(crate) fn continue_writing(&mut self, cx: &mut Context) {
+        let Some((mut compression, mut ids)) = self.compressing.pop_front() else {
+            return;
+        };
+        ids.retain(|id| self.streams.contains_key(id));
+        let mut share = cx.share().begun();
+        while !ids.is_empty() {
+            if let Some(message) = compression.step(COMPRESSED_PER_CALL) {
+                return self.write_compressed(cx, &ids, &message);
+            }
+            if share.is_over() {
+                return self.compressing.push_front((compression, ids));
+            }
+        }
+    }
+
+    /// Writes a message that needs no more compression, and closes the streams that only waited for it.
+    fn write_compressed(&mut self, cx: &mut Context, ids: &[StreamId], message: &[u8]) {
+        for &id in ids {
+            self.seal_and_write(cx, id, message);
+            if let Some(stream) = self.streams.get_mut(&id)
+                && std::mem::take(&mut stream.awaits_compression)
+                && matches!(stream.role, Role::Closing)
+            {
+                cx.command(NetworkCommand::Close { stream: id });
+            }
+        }
+    }
+
+    fn seal_and_write(&mut self, cx: &mut Context, id: StreamId, message: &[u8]) {
         let stream = self.streams.get(&id);
         if stream.is_none_or(|stream| stream.ended.is_some()) {
             return;
@@ -229,6 +307,7 @@ impl Streams {
     fn write_bytes(&mut self, cx: &mut Context, id: StreamId, bytes: Vec<u8>) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.written += bytes.len();
+            stream.progress.handle_written(cx.now, bytes.len());
             cx.counters.stream_bytes_out += bytes.len() as u64;
             cx.command(NetworkCommand::Write { stream: id, bytes });
         }
@@ -284,16 +363,15 @@ impl Streams {
         if matches!(stream.role, Role::Answering | Role::Closing) {
             return;
         }
+        stream.progress.handle_received(cx.now, bytes.len());
         match stream.reader.handle_received(&cx.envelope, bytes) {
             Ok(Some(message)) => self.deliver(cx, id, message),
             Ok(None) => {
                 if stream.reader.is_busy() && !self.busy.contains(&id) {
                     self.busy.push_back(id);
                 }
-                let is_large = stream.reader.held() > LITTLE_BYTES;
-                if is_large && self.held() + held_elsewhere > HELD_BYTES_MAX {
-                    let error = "too much is held for streams";
-                    self.fail(cx, id, Reason::TooMany, error);
+                if stream.reader.held() > LITTLE_BYTES {
+                    self.shed(cx, id, held_elsewhere);
                 }
             }
             Err(error) if is_http(bytes) => {
@@ -303,9 +381,33 @@ impl Streams {
             }
             // The client ends the stream: Serf's may miss the answer if it ends at once.
             Err(error) => match no_rpc(bytes, "gossip", "rpc_addr, by default port 7373") {
-                Some(answer) => self.write_bytes(cx, id, answer),
+                Some(answer) => {
+                    // One reply is enough, and the reader must not keep what it has rejected.
+                    stream.reader = StreamReader::new(StreamEnd::Opener);
+                    if stream.written == 0 {
+                        self.write_bytes(cx, id, answer);
+                    }
+                }
                 None => self.fail(cx, id, Reason::of(&error), &error.to_string()),
             },
+        }
+    }
+
+    /// Closes streams until the received bytes fit into their share of the memory budget again, after `grown` has received more.
+    ///
+    /// Inbound streams go first, because anybody can open them. That keeps this node's own push/pulls working during an attack.
+    fn shed(&mut self, cx: &mut Context, grown: StreamId, held_elsewhere: usize) {
+        while self.held() + held_elsewhere > cx.memory.stream_bytes() {
+            let inbound = self.streams.iter().filter(|(id, _)| id.is_accepted());
+            let sizes = inbound.map(|(id, stream)| (stream.reader.held(), *id));
+            let largest = sizes.max().filter(|(held, _)| *held > LITTLE_BYTES);
+            let victim = largest.map_or(grown, |(_, id)| id);
+            cx.counters.streams_shed += 1;
+            let error = "the memory budget for gossip streams is exhausted";
+            self.fail(cx, victim, Reason::TooMany, error);
+            if victim == grown {
+                return;
+            }
         }
     }
 
@@ -410,11 +512,20 @@ impl Streams {
         }
     }
 
-    /// Handles the deadline of a stream.
+    /// Handles the timer of a stream: fails the stream, unless its progress has moved the deadline.
     pub(crate) fn handle_timeout(&mut self, cx: &mut Context, id: StreamId) {
-        let error = match self.streams.get(&id) {
-            Some(stream) if !stream.connected => format!("dial tcp {}: i/o timeout", stream.peer),
-            _ => "i/o timeout".to_owned(),
+        let Some(stream) = self.streams.get_mut(&id) else {
+            return;
+        };
+        let deadline = stream.progress.deadline(cx.timing.stream_timeout);
+        if deadline > cx.now {
+            stream.timer = cx.timers.insert(deadline, Timer::Stream(id));
+            return;
+        }
+        let error = if stream.connected {
+            "i/o timeout".to_owned()
+        } else {
+            format!("dial tcp {}: i/o timeout", stream.peer)
         };
         self.give_up(cx, id, Reason::Unfinished, &error);
     }

@@ -14,13 +14,14 @@
 //! by another process, is neither opened nor followed nor removed.
 
 use std::ffi::OsString;
-use std::fs::{File, Permissions};
+use std::fs::{File, Metadata, Permissions};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, fchown};
 use std::path::Path;
 
 use rand::RngExt;
 use rustix::fs::{Mode, OFlags};
+use zeroize::Zeroizing;
 
 use super::place::Place;
 use crate::reactor::system_random;
@@ -46,17 +47,31 @@ impl Access {
     }
 }
 
-/// Replaces the content of a file, or creates it.
+/// Replaces the content of a file, or creates it. A file that already has this content is not written, which spares flash memory.
 ///
 /// # Errors
 /// The path does not lead to a regular file, or the system refuses. The file keeps its old content, unless its disk fails.
 pub(crate) fn replace(path: &Path, bytes: &[u8], access: Access) -> io::Result<()> {
     let place = Place::find(path)?;
     let old = place.open_old()?;
+    if old.as_ref().is_some_and(|old| has_content(old, bytes)) {
+        return Ok(());
+    }
     match (rename_over(&place, bytes, access, old.as_ref()), old) {
         (Err(error), Some(_)) if is_of_place(&error) => overwrite(&place, bytes),
         (result, _) => result,
     }
+}
+
+/// Whether a file is readable and contains exactly `bytes`.
+fn has_content(file: &File, bytes: &[u8]) -> bool {
+    let is_same_size = |metadata: Metadata| metadata.len() == bytes.len() as u64;
+    if !file.metadata().is_ok_and(is_same_size) {
+        return false;
+    }
+    // The file may be a keyring.
+    let mut content = Zeroizing::new(vec![0; bytes.len()]);
+    file.read_exact_at(&mut content, 0).is_ok() && *content == bytes
 }
 
 /// Checks whether a file could be [replaced](replace), by creating and removing a file beside it.
@@ -233,6 +248,18 @@ mod tests {
         replace(&public, b"127.0.0.1:7373\n", Access::Public).unwrap();
         // The umask of the test's user may remove more.
         assert_eq!(mode(&public) & !0o644, 0);
+    }
+
+    #[test]
+    fn unchanged_content_is_not_written() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("tags");
+        let [first, same, changed] = [b"a", b"a", b"b"].map(|content| {
+            replace(&path, content, Access::Secret).unwrap();
+            path.metadata().unwrap().ino()
+        });
+        assert_eq!(first, same);
+        assert_ne!(same, changed);
     }
 
     #[test]

@@ -288,6 +288,9 @@ impl<C: Cluster> Server<C> {
                 let Some((socket, peer)) = listener.accept(now) else {
                     break;
                 };
+                if let Some(bytes) = self.node.sessions().config.socket_buffer_bytes {
+                    socket.set_buffer_bytes(bytes);
+                }
                 let id = self.node.accept(now, peer, *service);
                 if let Err(error) = self.clients.add(self.poll.registry(), socket, id) {
                     debug!("agent.ipc: Client {peer} is closed: {error}");

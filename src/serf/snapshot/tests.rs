@@ -267,6 +267,20 @@ fn events_are_appended_together_with_the_last_clocks() {
     assert_eq!(node.snapshot.poll_timeout(), None);
 }
 
+#[test]
+fn long_flush_interval_defers_writes_but_not_the_shutdown() {
+    let mut node = Node::new(b"", AfterLeave::StayAway);
+    node.snapshot.set_flush_interval(Duration::from_secs(600));
+    for ltime in 1..=90 {
+        node.pass_clocks([1, ltime, 1, 0]);
+        node.pass(Duration::from_secs(10));
+    }
+    assert_eq!(node.appends, 1);
+    node.snapshot.end(node.now);
+    node.pass(Duration::ZERO);
+    assert_eq!(recovered(&node.file).clocks.event, 90);
+}
+
 /// Times that other nodes' clocks have passed must not make late events look old.
 #[test]
 fn clocks_that_have_passed_more_than_was_heard_do_not_go_back() {

@@ -129,7 +129,7 @@ fn values_that_make_no_sense_are_refused() {
     for (json, message) in [
         (
             r#"{"profile": "LAN"}"#,
-            "profile: \"LAN\" is none of lan, wan, local",
+            "profile: \"LAN\" is not one of lan, wan, local, metered, fast",
         ),
         (
             r#"{"gossip_allowed_cidrs": ["10.0.0.0/8", "10.0.0.1"]}"#,
@@ -315,7 +315,7 @@ fn an_examination_goes_on_after_the_first_problem() {
         [
             "/0.json:1: unknown key \"bogus\"",
             "/3.json:1: EOF while parsing an object",
-            "profile: \"x\" is none of lan, wan, local",
+            "profile: \"x\" is not one of lan, wan, local, metered, fast",
             "protocol: 9 is not within 2 to 5",
             "log_level: \"loud\" is none of trace, debug, info, warn, err",
             "tags_file: it can't be combined with tags or role",

@@ -295,6 +295,7 @@ fn configs() -> impl Strategy<Value = EnvelopeConfig> {
                     EncryptionVersion::Plain
                 },
                 compress,
+                packet_bytes: PACKET_BYTES_BUDGET,
                 verify_incoming: verify_outgoing,
                 verify_outgoing,
                 skip_inbound_label_check: false,

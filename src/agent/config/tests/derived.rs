@@ -1,0 +1,71 @@
+//! Options whose defaults follow the profile or the memory budget.
+
+use super::*;
+
+#[test]
+fn each_profile_yields_its_timing() {
+    for name in ["lan", "wan", "local", "metered", "fast"] {
+        let config = config(&format!(r#"{{"profile": "{name}"}}"#));
+        assert_eq!(config.profile.to_string(), name);
+        assert_eq!(config.timing(), config.profile.timing());
+        assert_eq!(config.coalesce_period.is_zero(), name == "fast");
+        assert_eq!(config.disable_coordinates, name == "metered");
+    }
+}
+
+#[test]
+fn timing_options_override_a_profile_from_a_later_file() {
+    let options = r#"{"probe_interval": "7s", "probe_timeout": "2s", "suspicion_mult": 2, "gossip_interval": "1s",
+        "gossip_nodes": 5, "retransmit_mult": 6, "push_pull_interval": "1h", "user_coalesce_period": "0s"}"#;
+    let (config, _) = load(&[options, r#"{"profile": "wan"}"#]).unwrap();
+    let expected = Timing {
+        probe_interval: Duration::from_secs(7),
+        probe_timeout: Duration::from_secs(2),
+        suspicion_mult: 2,
+        gossip_interval: Duration::from_secs(1),
+        gossip_nodes: 5,
+        retransmit_mult: 6,
+        push_pull_interval: Duration::from_secs(3600),
+        ..Timing::WAN
+    };
+    assert_eq!(config.timing(), expected);
+    assert_eq!(config.user_coalesce_period, Duration::ZERO);
+}
+
+#[test]
+fn values_that_cannot_work_are_rejected() {
+    for (json, expected) in [
+        (
+            r#"{"probe_interval": "100ms"}"#,
+            "probe_timeout: 500ms must be shorter than the probe_interval of 100ms",
+        ),
+        (r#"{"probe_interval": "0s"}"#, "probe_interval: 0ns"),
+        (
+            r#"{"gossip_interval": "5s"}"#,
+            "gossip_interval: 5s is longer than the suspicion timeout of 4s",
+        ),
+        (r#"{"gossip_nodes": 0}"#, "gossip_nodes: 0"),
+        (r#"{"packet_bytes": 100}"#, "packet_bytes: 100"),
+        (
+            r#"{"memory_budget_bytes": 32}"#,
+            "memory_budget_bytes: 32 is below the minimum",
+        ),
+    ] {
+        let (_directory, paths) = files(&[json]);
+        let (_, report) = Config::examine(Settings::default(), &paths, Pipes::Read);
+        let problems: Vec<_> = report.problems.iter().map(ToString::to_string).collect();
+        assert!(
+            matches!(&problems[..], [problem] if problem.starts_with(expected)),
+            "{problems:?}"
+        );
+    }
+}
+
+#[test]
+fn limits_follow_the_budget_unless_they_are_set() {
+    let config = config(r#"{"memory_budget_bytes": 8388608, "unverified_nodes_max": 3000}"#);
+    assert_eq!(config.rpc_memory_bytes, 512 * 1024);
+    assert_eq!(config.rpc_max_clients, 64);
+    assert_eq!(config.event_history_bytes, 256 * 1024);
+    assert_eq!(config.unverified_nodes_max, 3000);
+}
