@@ -310,6 +310,8 @@ fn a_push_pull_is_answered_then_merged_in_steps() {
     receive(&mut scene, stream, &bytes);
     assert_eq!(later(&mut scene), GossipEvent::LocalStateRequested(stream));
     scene.gossip.send_state(scene.now, stream, b"mine");
+    // A large state is compressed in the next turn.
+    scene.gossip.handle_timeout(scene.now);
     let answer = written(&scene.commands(), stream);
     let StreamMessage::PushPull(answer) = read(&scene, StreamEnd::Accepter, &answer) else {
         panic!("no push/pull");

@@ -239,8 +239,9 @@ mod tests {
         for permissions in [0o640, 0o666, 0o444] {
             fs::set_permissions(&path, Permissions::from_mode(permissions)).unwrap();
             let before = fs::metadata(&path).unwrap().ino();
-            replace(&path, b"new", Access::Secret).unwrap();
-            assert_eq!(fs::read(&path).unwrap(), b"new");
+            let content = permissions.to_string().into_bytes();
+            replace(&path, &content, Access::Secret).unwrap();
+            assert_eq!(fs::read(&path).unwrap(), content);
             assert_eq!((mode(&path), names(folder.path())), (permissions, 1));
             assert_ne!(fs::metadata(&path).unwrap().ino(), before, "in one step");
         }
