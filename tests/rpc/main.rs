@@ -16,4 +16,5 @@ mod http;
 #[cfg(all(feature = "dns", feature = "http"))]
 mod other_programs;
 mod python_clients;
+mod reference_page;
 mod server;
