@@ -43,10 +43,10 @@ pub(super) fn interface_address(name: &str, bind: IpAddr) -> Result<IpAddr, Star
     let (found, reason) = if bind.is_unspecified() {
         let usable = ips.find(|interface| !interface.is_link_local());
         let usable = usable.or_else(|| addresses.iter().find(|it| is_of_cable(it)));
-        (usable, "it has no usable address".to_owned())
+        (usable, "no usable address".to_owned())
     } else {
         let same = ips.find(|interface| interface.ip() == bind);
-        (same, format!("it has no address {bind}"))
+        (same, format!("does not have the address {bind}"))
     };
     let ip = found.map(Interface::ip);
     ip.ok_or_else(|| refused_interface(name, &reason))
@@ -67,7 +67,7 @@ pub(super) fn addresses_of(name: &str) -> Result<Vec<Interface>, StartError> {
         let names = Vec::from_iter(names).join(", ");
         return Err(refused_interface(
             name,
-            &format!("no such interface has an address; choose from {names}"),
+            &format!("no such interface, or it has no address; available interfaces: {names}"),
         ));
     }
     Ok(found)
@@ -78,19 +78,19 @@ pub(super) fn addresses_of(name: &str) -> Result<Vec<Interface>, StartError> {
 pub(super) fn choose() -> Result<IpAddr, StartError> {
     let machine = Machine::look().map_err(|error| {
         let text = format!(
-            "can't list the addresses of this machine: {error}; set -advertise=ADDRESS to where other nodes reach this one"
+            "cannot list the addresses of this host: {error}; set -advertise=ADDRESS to an address that other nodes can reach"
         );
         StartError::new(text, &error)
     })?;
     if machine.is_offline() {
         warn!(
-            "agent: this machine has no network yet; its address will be announced when there is one"
+            "agent: This host has no network address yet; the agent will advertise one as soon as it is available"
         );
         return Ok(Ipv4Addr::LOCALHOST.into());
     }
     machine.best().ok_or_else(|| {
         let text = format!(
-            "this machine has no private address to announce, only {}: set -advertise=ADDRESS or -bind=ADDRESS to where other nodes reach this one",
+            "no private IP address found to advertise (this host has {}); set -advertise=ADDRESS or -bind=ADDRESS to an address that other nodes can reach",
             local_addresses()
         );
         StartError::new(text, &io::Error::from(io::ErrorKind::AddrNotAvailable))
@@ -249,7 +249,7 @@ impl Machine {
         })
     }
 
-    /// Whether it has no address at which another machine could reach it.
+    /// Whether does not have the address at which another machine could reach it.
     fn is_offline(&self) -> bool {
         let mut addresses = self.all.iter();
         addresses.all(|address| {

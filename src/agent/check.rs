@@ -1,13 +1,18 @@
-//! `agent -check`: tries everything that a start would, and starts nothing.
+//! `agent -check`: a dry run of startup that collects all errors instead of stopping at the first.
 //!
-//! It collects every problem instead of stopping at the first. It binds all ports at once, as a start does, and
-//! releases them. It opens the files that are written to, or creates and removes a file beside them. Many problems
-//! depend on the machine's present state and may be gone by the next start: see [`StartError::may_change`].
+//! The check binds all ports at the same time, as the agent does, and then releases them. It opens the files that the agent
+//! writes, or creates and removes a temporary file next to them. It is stricter than startup in two ways, because Serf
+//! tolerates both: it rejects [options that can never work](Report::tolerated) and event handlers that cannot be run.
+//!
+//! Many errors depend on the current state of the host and may be gone by the next start; see [`StartError::may_change`].
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, Instant};
+
+use rustix::fs::{Access, access};
 
 use super::config::{Config, Pipes, Report, Settings};
 #[cfg(feature = "mdns")]
@@ -36,6 +41,7 @@ pub fn check(files: &[PathBuf], flags: &Settings) -> Report {
     // After a mistake, a default address may stand for the one that is meant.
     let (has_mistakes, defaults) = (!report.problems.is_empty(), Settings::defaults());
     let is_meant = |key: &str| !has_mistakes || config.settings.text(key) != defaults.text(key);
+    report.problems.append(&mut report.tolerated);
     report.try_everything(&config, &is_meant);
     report
 }
@@ -47,7 +53,7 @@ impl Report {
             && let Err(error) = try_replacing(path)
         {
             let (path, words) = (path.display(), bind::words(&error));
-            let warning = format!("{what} can't be kept in {path}: {words} (this may change)");
+            let warning = format!("{what} cannot be saved to {path}: {words}");
             self.warnings.push(warning);
         }
     }
@@ -67,6 +73,7 @@ impl Report {
         let keyring = keyring.and_then(|keyring| self.take(keyring));
         let tags = self.take(serf_config::tags(config));
         self.try_files(config);
+        self.try_handlers(config);
         let has_address = config.bind != AddrParts::default() && is_meant("bind");
         let addr = has_address
             .then(|| serf_config::bind_address(config))
@@ -124,6 +131,21 @@ impl Report {
         }
     }
 
+    /// Checks that the command of each event handler exists. The agent itself starts regardless, as Serf does.
+    fn try_handlers(&mut self, config: &Config) {
+        for handler in &config.event_handlers {
+            if let Some(command) = command_name(&handler.script)
+                && let Err(error) = find_command(command)
+            {
+                let text = format!(
+                    "event_handlers: cannot run {command}: {}",
+                    bind::words(&error)
+                );
+                self.problems.push(StartError::new(text, &error));
+            }
+        }
+    }
+
     /// Binds the addresses of all servers while the gossip port is bound. Returns their sockets, which keep the ports.
     fn try_addresses(
         &mut self,
@@ -151,8 +173,9 @@ impl Report {
         for (protocol, address) in &config.collectors {
             if let Err(error) = address.resolve() {
                 let (key, words) = (protocol.key(), bind::words(&error));
-                self.warnings
-                    .push(format!("{key} {address}: {words}; the agent keeps trying"));
+                self.warnings.push(format!(
+                    "{key} {address}: {words}; the agent will keep retrying"
+                ));
             }
         }
         held
@@ -163,7 +186,7 @@ impl Report {
     fn try_joining(&mut self, config: &Config) {
         if let Some((words, error)) = unreachable(&config.start_join, config) {
             let text = format!(
-                "start_join: no address answers ({words}), so the agent would end; retry_join would try again"
+                "start_join: no address is reachable ({words}), so the agent would exit; use retry_join to keep trying"
             );
             self.problems.push(StartError::new(text, &error));
         }
@@ -172,7 +195,7 @@ impl Report {
         {
             let attempts = attempts.saturating_add(1);
             self.warnings.push(format!(
-                "retry_join: no address answers ({words}); the agent would end after {attempts} attempts (retry_max_attempts)"
+                "retry_join: no address is reachable ({words}); the agent would exit after {attempts} attempts (retry_max_attempts)"
             ));
         }
     }
@@ -199,10 +222,38 @@ impl Report {
             && !(has_port && has_other_name(&mut client, &config.node_name))
         {
             let excused = self.problems.extract_if(.., is_in_use).map(|error| {
-                format!("{error}; the agent at {address} probably uses it, which is fine if you restart that one")
+                format!("{error}; the agent at {address} is probably using it, which is expected if you are about to restart that agent")
             });
             self.warnings.extend(excused);
         }
+    }
+}
+
+/// Returns the first word of a shell script if it is a literal command name. Returns `None` if only the shell can tell what it
+/// means, as with quotes, variables, assignments and function definitions.
+fn command_name(script: &str) -> Option<&str> {
+    let mut words = script.split_whitespace();
+    let word = words.next()?.trim_end_matches(';');
+    let is_literal = |char: char| char.is_alphanumeric() || "_-+./@".contains(char);
+    let defines_function = words.next().is_some_and(|next| next.starts_with('('));
+    (word.chars().all(is_literal) && !defines_function).then_some(word)
+}
+
+/// Checks that the shell would find a command and be allowed to run it.
+fn find_command(command: &str) -> io::Result<()> {
+    if command.contains('/') {
+        if Path::new(command).is_dir() {
+            return Err(io::ErrorKind::IsADirectory.into());
+        }
+        return Ok(access(command, Access::EXEC_OK)?);
+    }
+    // Only the shell knows its builtins and keywords.
+    let mut shell = Command::new("/bin/sh");
+    shell.args(["-c", r#"command -v "$0""#, command]);
+    if shell.output()?.status.success() {
+        Ok(())
+    } else {
+        Err(io::Error::new(io::ErrorKind::NotFound, "command not found"))
     }
 }
 
@@ -210,7 +261,11 @@ impl Report {
 fn unreachable(addresses: &[String], config: &Config) -> Option<(String, io::Error)> {
     let mut failures = Vec::new();
     for text in addresses {
-        match reach(text, config.bind.port) {
+        // A malformed address has been reported already.
+        let Ok(node) = JoinAddress::parse(text, config.bind.port) else {
+            continue;
+        };
+        match reach(node) {
             Ok(()) => return None,
             Err(error) => failures.push((text, error)),
         }
@@ -223,8 +278,7 @@ fn unreachable(addresses: &[String], config: &Config) -> Option<(String, io::Err
 }
 
 /// Connects to one of the addresses of a node, as a join does.
-fn reach(node: &str, default_port: u16) -> io::Result<()> {
-    let node = JoinAddress::parse(node, default_port).map_err(io::Error::other)?;
+fn reach(node: JoinAddress) -> io::Result<()> {
     let (ips, port) = (node.ips().into_iter(), node.port);
     let mut addresses: Vec<_> = ips.map(|ip| SocketAddr::new(ip, port)).collect();
     if addresses.is_empty() {

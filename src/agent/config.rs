@@ -11,6 +11,7 @@
 //! `docs/agent/options.html.markdown`, and the messages of a running agent.
 
 mod derived;
+mod error;
 mod files;
 mod folder;
 mod memory;
@@ -28,6 +29,7 @@ use std::time::Duration;
 use jiff::fmt::friendly::{Designator, Spacing, SpanParser, SpanPrinter};
 use zeroize::Zeroizing;
 
+pub use self::error::ValueError;
 pub use self::files::Pipes;
 pub(crate) use self::files::similar;
 pub(super) use self::files::text_of;
@@ -80,7 +82,10 @@ impl Protocol {
 pub struct Report {
     /// Errors that keep an agent from starting, in the words of a start, and in the order of files and keys.
     pub problems: Vec<StartError>,
-    /// Settings that are odd but work.
+    /// Options that can never work, but that do not prevent Serf from starting. The agent logs them as warnings and starts
+    /// too; `-check` reports them as errors.
+    pub tolerated: Vec<StartError>,
+    /// Settings that are unusual but work.
     pub warnings: Vec<String>,
 }
 
@@ -94,6 +99,12 @@ impl Report {
     fn refuse(&mut self, key: &str, message: impl Display) {
         self.problems
             .push(StartError::wrong(format!("{key}: {message}")));
+    }
+
+    /// Adds an error that does not prevent startup.
+    fn tolerate(&mut self, option: &str, message: impl Display) {
+        self.tolerated
+            .push(StartError::wrong(format!("{option}: {message}")));
     }
 
     fn warn(&mut self, text: impl Into<String>) {
@@ -116,7 +127,10 @@ impl Config {
         match report.problems.into_iter().next() {
             Some(problem) if count > 1 => Err(problem.and(count - 1)),
             Some(problem) => Err(problem),
-            None => Ok((config, report.warnings)),
+            None => {
+                let tolerated = report.tolerated.iter().map(ToString::to_string);
+                Ok((config, tolerated.chain(report.warnings).collect()))
+            }
         }
     }
 
@@ -197,7 +211,7 @@ impl Config {
     fn complete(&mut self, report: &mut Report) {
         if let Some(role) = &self.role {
             report.warn(format!(
-                "role is deprecated: set the tag role={role} instead"
+                "role is deprecated; use the tag role={role} instead"
             ));
             self.tags.insert("role", role);
         }
@@ -214,10 +228,7 @@ impl Config {
             let address = address.map(|text| AddrParts::parse(text, 8125));
             match address.transpose() {
                 Ok(address) => self.collectors.extend(address.map(|to| (protocol, to))),
-                Err(error) => {
-                    let key = protocol.key();
-                    report.warn(format!("{key}: {error}; sending no metrics there"));
-                }
+                Err(error) => report.tolerate(protocol.key(), error),
             }
         }
         let has_no_command = |handler: &mut EventScript| handler.script.is_empty();
@@ -271,11 +282,11 @@ impl Config {
             ("dns_addr", cfg!(feature = "dns")),
         ] {
             if !is_built && self.settings.text(key).is_some() {
-                report.refuse(key, "this build does not support it");
+                report.refuse(key, "not supported by this build");
             }
         }
         if self.tags_file.is_some() && !self.tags.is_empty() {
-            report.refuse("tags_file", "it can't be combined with tags or role");
+            report.refuse("tags_file", "cannot be combined with tags or role");
         }
         self.settings.check_owned(report);
         #[cfg(feature = "dns")]
@@ -283,27 +294,33 @@ impl Config {
             report.refuse("dns_domain", error.reason);
         }
         if self.http_allowed_names.iter().any(String::is_empty) {
-            report.refuse("http_allowed_names", "an empty name is no host's");
+            report.refuse("http_allowed_names", "names must not be empty");
         }
         if self.mdns_interface.is_some() && self.discover.is_none() {
-            report.refuse("mdns.interface", "it needs discover");
+            report.refuse("mdns.interface", "requires the discover option");
         }
         if self.discover.is_some() && self.mdns_disable_ipv4 && self.mdns_disable_ipv6 {
-            report.refuse("mdns", "discover needs IPv4 or IPv6");
+            report.refuse(
+                "mdns",
+                "discover requires IPv4 or IPv6, but both are disabled",
+            );
         }
         if self.advertise.as_ref().is_some_and(|to| to.host.is_empty()) {
-            report.refuse("advertise", "write an address that other nodes can reach");
+            report.refuse(
+                "advertise",
+                "the host is missing; specify an address that other nodes can reach",
+            );
         }
         if self.validate_node_names && !is_valid_node_name(&self.node_name) {
             let allowed = format!("1 to {NODE_NAME_BYTES_MAX} letters, digits, dashes and dots");
             report.refuse(
                 "node_name",
-                format!("{:?} is not {allowed}", self.node_name),
+                format!("{:?} must consist of {allowed}", self.node_name),
             );
         }
         if self.advertise.as_ref().is_some_and(AddrParts::is_wildcard) {
             report.warn(
-                "advertise: other nodes can't reach 0.0.0.0 or ::; announcing an address of this machine instead",
+                "advertise: other nodes cannot reach 0.0.0.0 or ::; advertising an address of this host instead",
             );
         }
         if self.msgpack_use_new_time_format {
@@ -312,18 +329,21 @@ impl Config {
         let has_key = self.encrypt_key.is_some() || self.keyring_file.is_some();
         if has_key && !(self.encrypt_verify_incoming && self.encrypt_verify_outgoing) {
             report.warn(
-                "some gossip may be unencrypted: set encrypt_verify_incoming and encrypt_verify_outgoing to true once every node has a key",
+                "some gossip may be unencrypted; set encrypt_verify_incoming and encrypt_verify_outgoing to true once every node has a key",
             );
         }
-        for address in &self.retry_join {
-            if JoinAddress::parse(address, self.bind.port).is_err() {
-                report.warn(format!(
-                    "retry_join: {address:?} is not host, host:port, [IPv6]:port or name/host:port"
-                ));
+        for (option, addresses) in [
+            ("start_join", &self.start_join),
+            ("retry_join", &self.retry_join),
+        ] {
+            for address in addresses {
+                if let Err(error) = JoinAddress::parse(address, DEFAULT_GOSSIP_PORT) {
+                    report.tolerate(option, error.reason());
+                }
             }
         }
         if self.rpc_addr.is_none() && self.rpc_addr_file.is_some() {
-            report.warn("rpc_addr_file has no effect with rpc_addr off");
+            report.warn("rpc_addr_file has no effect because rpc_addr is off");
         }
         if self.rejoin_after_leave && self.snapshot_path.is_none() {
             report.warn("rejoin_after_leave has no effect without snapshot_path");
@@ -334,7 +354,7 @@ impl Config {
         ] {
             if time == DURATION_MIN {
                 report.warn(format!(
-                    "{key} is not above zero: nodes are removed at once"
+                    "{key} is not positive, so nodes are removed immediately"
                 ));
             }
         }
@@ -354,7 +374,7 @@ fn correct(settings: &mut Settings, report: &mut Report) {
         let (problem, usable) = match parse_duration(text) {
             Ok(time) if time < INTERVAL_MIN => ("is too low", format_duration(INTERVAL_MIN)),
             _ if is_too_large => (
-                "bytes does not fit into a datagram",
+                "bytes does not fit in a UDP packet",
                 PACKET_BYTES_MAX.to_string(),
             ),
             _ => continue,
@@ -379,7 +399,7 @@ fn is_valid_node_name(name: &str) -> bool {
 ///
 /// # Errors
 /// It is no duration, negative, or longer than Go's longest, 292 years.
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
+pub fn parse_duration(text: &str) -> Result<Duration, ValueError> {
     if text == "0" {
         return Ok(Duration::ZERO);
     }
@@ -389,7 +409,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     parsed
         .filter(|_| is_short)
         .filter(|time| time.as_nanos() <= i64::MAX as u128)
-        .ok_or_else(|| format!("invalid duration {text:?}; write it as 500ms, 30s or 1h30m"))
+        .ok_or_else(|| ValueError::Duration(text.to_owned()))
 }
 
 /// Writes a duration in the same form.
@@ -404,9 +424,13 @@ fn gossip_addr(text: &str) -> Result<AddrParts, AddrError> {
     AddrParts::parse(text, DEFAULT_GOSSIP_PORT)
 }
 
-fn log_level(name: &str) -> Result<Option<Level>, String> {
-    let unknown = || format!("{name:?} is none of trace, debug, info, warn, err");
-    level_of(name).map(Some).ok_or_else(unknown)
+fn log_level(name: &str) -> Result<Option<Level>, ValueError> {
+    level_of(name)
+        .map(Some)
+        .ok_or_else(|| ValueError::UnknownChoice {
+            value: name.to_owned(),
+            choices: "trace|debug|info|warn|err",
+        })
 }
 
 /// The address of the RPC server; `None` for `off`. A host of that name can be written with a port.
@@ -415,9 +439,8 @@ fn rpc_addr(text: &str) -> Result<Option<RpcAddr>, AddrError> {
     is_on.then(|| RpcAddr::parse(text)).transpose()
 }
 
-fn encrypt_key(base64: &str) -> Result<Option<keyring::Key>, String> {
-    let key = decode_base64(base64).map_err(|error| format!("it is not valid base64: {error}"))?;
-    let key = Zeroizing::new(key);
-    let wrong_size = |_| format!("the key must have 16, 24 or 32 bytes, not {}", key.len());
-    keyring::Key::new(&key).map(Some).map_err(wrong_size)
+fn encrypt_key(base64: &str) -> Result<Option<keyring::Key>, ValueError> {
+    let key = Zeroizing::new(decode_base64(base64).map_err(|_| ValueError::KeyEncoding)?);
+    let wrong_length = |_| ValueError::KeyLength(key.len());
+    keyring::Key::new(&key).map(Some).map_err(wrong_length)
 }

@@ -98,7 +98,7 @@ pub fn run(files: &[PathBuf], flags: &Settings, odd: &[String]) -> Result<Exit, 
         server.serve_dns(config.dns()?);
     }
     if let (true, Some((name, _))) = (config.rpc_auth.is_empty(), key_from_environment()) {
-        info!("agent: RPC clients need the key from the variable {name}");
+        info!("agent: Using the RPC auth token from the environment variable {name}");
     }
     let (mut rpc_addr, mut http_addr) = (None, None);
     for (service, flag, address) in addresses(&config) {
@@ -113,7 +113,7 @@ pub fn run(files: &[PathBuf], flags: &Settings, odd: &[String]) -> Result<Exit, 
             Service::Metrics => info!("agent: Serving metrics at http://{local}/metrics"),
             Service::Dns => {
                 let domain = &config.dns_domain;
-                info!("agent: Answering DNS at {local} for the domain {domain}");
+                info!("agent: Serving DNS at {local} for the domain {domain}");
             }
         }
     }
@@ -148,12 +148,12 @@ pub fn run(files: &[PathBuf], flags: &Settings, odd: &[String]) -> Result<Exit, 
 /// It is too low for an agent.
 pub(super) fn raise_limit() -> Result<(), StartError> {
     if let Err(error) = raise_descriptor_limit() {
-        warn!("agent: can't raise the limit of descriptors: {error}");
+        warn!("agent: Failed to raise the file descriptor limit: {error}");
     }
     match descriptor_limit() {
         Some(limit) if limit < DESCRIPTORS_MIN => {
             let text = format!(
-                "this process may open {limit} files, and an agent needs {DESCRIPTORS_MIN}: raise the limit (LimitNOFILE or ulimit -n)"
+                "the file descriptor limit is {limit}, but the agent needs at least {DESCRIPTORS_MIN}; raise the limit (LimitNOFILE or ulimit -n)"
             );
             Err(StartError::new(text, &io::Error::from(Errno::MFILE)))
         }
@@ -271,6 +271,8 @@ fn print_banner(
     if let Some(cluster) = &config.discover {
         line("mDNS cluster", cluster);
     }
+    // This comes last, so that Serf's lines keep their positions.
+    line("Version", &concat!("serfling ", env!("CARGO_PKG_VERSION")));
 }
 
 /// An address that a browser on this machine can open.
@@ -284,7 +286,10 @@ fn reachable(address: &AddrParts) -> AddrParts {
 
 /// The error for an address that can't be written to its file.
 pub(super) fn address_file_error(path: &Path, error: &io::Error) -> StartError {
-    let text = format!("can't write the RPC address to {}: {error}", path.display());
+    let text = format!(
+        "cannot write the RPC address to {}: {error}",
+        path.display()
+    );
     StartError::new(text, error)
 }
 

@@ -51,7 +51,7 @@ fn warning_if_unused(config: &Config) -> Option<String> {
     let path = config.settings.keyring_of_snapshot()?;
     path.exists().then(|| {
         format!(
-            "gossip is not encrypted, as the keys in {} count only with encrypt_key; set it again, or remove that file",
+            "gossip is not encrypted: the keys in {} are only used if encrypt_key is set; set it again or delete the file",
             path.display()
         )
     })
@@ -66,17 +66,17 @@ fn resume(
     let (path, before) = (path.display(), ring.keys().to_vec());
     let ring = ring.resume(key.clone()).map_err(|error: KeyringError| {
         let text = format!(
-            "encrypt_key is none of the keys in keyring_file {path}: remove one of the two"
+            "encrypt_key does not match any key in keyring_file {path}; remove one of the two options"
         );
         StartError::new(text, &error)
     })?;
     if !before.iter().all(|key| ring.keys().contains(key)) {
         warnings.push(format!(
-            "encrypt_key is new, and replaces the keys in {path}; to stay with members that keep theirs, set the one that `serfling keys -list` shows there"
+            "encrypt_key has changed and replaces the keys in {path}; if the other members still use the old keys, set encrypt_key to a key that `serfling keys -list` shows on one of them"
         ));
     }
     if !ring.keys().contains(&key) {
-        info!("agent: encrypt_key is out of use, as the cluster has changed its keys since");
+        info!("agent: Ignoring encrypt_key because the cluster has rotated its keys");
     }
     Ok(ring)
 }
@@ -97,7 +97,7 @@ pub(super) fn keep(config: &Config, ring: &Keyring) -> Option<PathBuf> {
         Err(error) => {
             let (path, words) = (path.display(), bind::words(&error));
             warn!(
-                "agent: can't keep changed keys in {path}: {words}; after a restart, encrypt_key counts again"
+                "agent: Cannot save key changes to {path}: {words}; the agent will revert to encrypt_key after a restart"
             );
             None
         }
@@ -109,16 +109,17 @@ fn read(path: &Path) -> Result<Keyring, StartError> {
     let text = regular_file::read_to_string(path).map_err(|error| {
         let advice = match error.kind() {
             io::ErrorKind::NotFound => {
-                "; write a JSON list of keys, [\"KEY\"]; `serfling keygen` prints a key".to_owned()
+                "; create it as a JSON array, [\"KEY\"], with a key from `serfling keygen`"
+                    .to_owned()
             }
             io::ErrorKind::PermissionDenied => {
                 let command = command_to_own(path).unwrap_or_default();
-                format!("; let the agent's user read and write it{command}")
+                format!("; the agent's user needs read and write permission{command}")
             }
             _ => String::new(),
         };
         StartError::new(
-            format!("can't read keyring_file {shown}: {error}{advice}"),
+            format!("cannot read keyring_file {shown}: {error}{advice}"),
             &error,
         )
     })?;

@@ -227,7 +227,7 @@ fn time_zone(named: &str) -> TimeZone {
 
 fn stdout(json: bool) -> Result<Stream, StartError> {
     Stream::open(io::stdout(), move |count| notice(json, count)).map_err(|error| {
-        let text = format!("can't write the log to standard output: {error}");
+        let text = format!("cannot write the log to standard output: {error}");
         StartError::new(text, &error)
     })
 }
@@ -311,8 +311,7 @@ impl Writing {
 
 /// The line that gives the number of missing lines, in the log's own form.
 fn notice(json: bool, count: u64) -> String {
-    let text =
-        format_args!("agent: Dropped {count} log lines: standard output did not accept them");
+    let text = format_args!("agent: Dropped {count} log lines: standard output was blocked");
     let now = local_time();
     let line = line(&now, Level::Warn, &text);
     printed(json, &now, Level::Warn, None, &line)

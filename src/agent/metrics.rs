@@ -291,7 +291,7 @@ fn deliver(protocol: Protocol, address: &AddrParts, reports: &Receiver<Arc<[Stri
                     told = Some(Instant::now());
                     let key = protocol.key();
                     warn!(
-                        "agent: {key} {address}: can't be reached: {error}; metrics are lost until it is reachable"
+                        "agent: {key} {address}: unreachable: {error}; dropping metrics until it recovers"
                     );
                 }
                 thread::sleep(COLLECTOR_TIMEOUT);

@@ -64,7 +64,7 @@ impl StartError {
 
     /// The first of several errors.
     fn and(mut self, more: usize) -> Self {
-        let text = format!("; -check lists {more} more");
+        let text = format!(" (and {more} more; run with -check to list all errors)");
         self.text.push_str(&text);
         self
     }

@@ -127,7 +127,7 @@ impl Moves {
             self.changed_at = None;
             self.look_at = (!self.is_told).then(|| now + LOOK_INTERVAL);
             if let Err(error) = self.look(now, server) {
-                warn!("agent: can't follow the addresses of this machine: {error}");
+                warn!("agent: Failed to watch for address changes: {error}");
                 self.look_at = Some(now + LOOK_INTERVAL);
             }
             #[cfg(feature = "mdns")]
@@ -135,7 +135,7 @@ impl Moves {
                 && let Some(port) = program.move_discovery(now, &bind.ip(), server.node_mut())
                 && let Err(error) = server.open_multicast(port)
             {
-                warn!("agent.mdns: can't use the new sockets: {error}");
+                warn!("agent.mdns: Failed to reopen the multicast sockets: {error}");
             }
             // A new address often comes with a new record.
             if let Some(name) = &mut self.name {
@@ -161,7 +161,7 @@ impl Moves {
             if let Some(bind) = self.bind.as_mut().filter(|_| self.is_bound) {
                 let to = SocketAddr::new(ip, bind.port());
                 server.open_gossip_port(GossipPort::bind(to)?)?;
-                info!("agent: The address of the interface has changed: gossip is at {to} now");
+                info!("agent: Interface address changed; now listening for gossip on {to}");
                 *bind = to;
             }
             if self.is_announced {
@@ -199,9 +199,7 @@ fn announce(now: Instant, server: &mut Server<Serf>, ip: IpAddr) {
     server.node_mut().with_cluster(now, |serf| {
         let NodeInfo { addr, port, .. } = **serf.local();
         if addr != ip {
-            info!(
-                "agent: The address of this machine has changed: announcing {ip} instead of {addr}"
-            );
+            info!("agent: Host address changed; advertising {ip} instead of {addr}");
             serf.set_advertise(now, SocketAddr::new(ip, port));
         }
     });

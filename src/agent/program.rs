@@ -221,7 +221,7 @@ impl Program {
         others.retain(|key| !RELOADED.contains(key));
         if !others.is_empty() {
             warn!(
-                "agent: Changes of {} need a restart; only the log level, event handlers and tags are reloaded",
+                "agent: Changes to {} require a restart; only the log level, event handlers and tags are reloaded",
                 others.join(", ")
             );
         }
@@ -301,7 +301,7 @@ impl Program {
             NodeEvent::Child(job, event) => self.handlers.handle_child(now, job, event),
             NodeEvent::Output(Output::Evicted { reason }) => {
                 error!(
-                    "agent: {reason}: start this one with another name (-node=NAME), or stop the other one"
+                    "agent: {reason}: restart this agent with a different name (-node=NAME), or stop the other agent"
                 );
                 self.exit = Exit::Abrupt;
             }
@@ -322,7 +322,7 @@ impl Program {
                 self.finish_reload(operation_id, &outcome);
             }
             NodeEvent::Dropped(count) => {
-                warn!("agent: Dropped {count} events: too many came at once");
+                warn!("agent: Dropped {count} events: the event queue overflowed");
             }
             // The agent itself sends no queries.
             _ => {}
@@ -396,7 +396,7 @@ impl Program {
                         if let Err(error) = serf.respond(now, query, &payload) {
                             let length = payload.len();
                             warn!(
-                                "agent: Failed to respond to query 'query: {name}': {error} (it has {length} bytes)"
+                                "agent: Failed to respond to query 'query: {name}': {error} (the response is {length} bytes)"
                             );
                         }
                     }

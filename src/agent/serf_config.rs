@@ -43,7 +43,7 @@ pub(super) fn open(config: &mut Config) -> Result<(GossipPort, SerfConfig, bool)
     {
         serf.advertise.set_ip(announced(bind)?);
         let (ip, name) = (serf.advertise.ip(), &advertise.host);
-        info!("agent: {name} is a loopback address here, so others get {ip}");
+        info!("agent: {name} resolves to a loopback address; advertising {ip} instead");
         advertise.host = bind.to_string();
     }
     serf.snapshot_path.clone_from(&config.snapshot_path);
@@ -64,7 +64,7 @@ pub(super) fn bind_address(config: &Config) -> Result<SocketAddr, StartError> {
 pub(super) fn bind(addr: SocketAddr) -> Result<GossipPort, StartError> {
     GossipPort::bind(addr).map_err(|error| {
         let cause = cause_for_both(addr, &error);
-        let text = format!("can't gossip on {addr}: {cause}; -bind=ADDRESS:PORT chooses another");
+        let text = format!("cannot listen for gossip on {addr}: {cause}; use -bind=ADDRESS:PORT to choose a different address");
         StartError::new(text, &error)
     })
 }
@@ -144,10 +144,10 @@ fn resolve(what: &'static str, address: &AddrParts) -> Result<SocketAddr, StartE
     address.resolve().map_err(|error| {
         let name = &address.host;
         let advice = match addresses_of(name) {
-            Ok(_) => format!("; {name} is an interface: use -iface={name}"),
+            Ok(_) => format!("; {name} is a network interface; use -iface={name}"),
             Err(_) => String::new(),
         };
-        let text = format!("can't look up the {what} address {address}: {error}{advice}");
+        let text = format!("cannot resolve the {what} address {address}: {error}{advice}");
         StartError::new(text, &error)
     })
 }
@@ -170,15 +170,23 @@ pub(super) fn tags(config: &Config) -> Result<Tags, StartError> {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+enum TagsFileError {
+    #[error("cannot be read: {0}")]
+    Read(io::Error),
+    #[error("is not a JSON object of strings: {0}")]
+    Parse(serde_json::Error),
+}
+
 /// Reads a tags file. A missing file, `null` and an empty file mean no tags, as in Serf.
-fn read_tags(path: &Path) -> Result<Tags, String> {
+fn read_tags(path: &Path) -> Result<Tags, TagsFileError> {
     let bytes = match regular_file::read(path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Tags::new()),
-        Err(error) => return Err(format!("can't be read: {error}")),
+        Err(error) => return Err(TagsFileError::Read(error)),
     };
-    let tags: Option<BTreeMap<String, Option<String>>> = serde_json::from_str(&text_of(&bytes))
-        .map_err(|error| format!("is not a JSON object of strings: {error}"))?;
+    let tags: Option<BTreeMap<String, Option<String>>> =
+        serde_json::from_str(&text_of(&bytes)).map_err(TagsFileError::Parse)?;
     let tags = tags.unwrap_or_default().into_iter();
     Ok(tags
         .map(|(key, value)| (key, value.unwrap_or_default()))

@@ -42,19 +42,20 @@ impl Facility {
     ///
     /// # Errors
     /// There is none of that name.
-    pub fn parse(name: &str) -> Result<Self, String> {
+    pub fn parse(name: &str) -> Result<Self, UnknownFacility> {
         FACILITIES
             .iter()
             .position(|known| known.eq_ignore_ascii_case(name))
             .and_then(|number| u8::try_from(number).ok())
             .map(Self)
-            .ok_or_else(|| {
-                format!(
-                    "'{name}' is not a syslog facility: expected LOCAL0 to LOCAL7, DAEMON, USER, ..."
-                )
-            })
+            .ok_or_else(|| UnknownFacility(name.to_owned()))
     }
 }
+
+/// The name is not a syslog facility.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("'{0}' is not a syslog facility: expected LOCAL0 to LOCAL7, DAEMON, USER, ...")]
+pub struct UnknownFacility(String);
 
 /// A connection to syslog, which may be away for a while.
 #[derive(Debug)]
@@ -72,8 +73,7 @@ impl Syslog {
     /// Connects to syslog.
     pub(super) fn connect(facility: Facility) -> Result<Self, StartError> {
         Self::connect_to(PATHS.map(PathBuf::from).to_vec(), facility).map_err(|error| {
-            let text =
-                format!("can't reach the system's log: {error}; is a syslog daemon running?");
+            let text = format!("cannot connect to syslog: {error}; is a syslog daemon running?");
             StartError::new(text, &error)
         })
     }

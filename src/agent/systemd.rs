@@ -20,7 +20,7 @@ pub(super) fn tell_manager(line: &str) {
     if let Some(socket) = std::env::var_os(NOTIFY_VARIABLE)
         && let Err(error) = notify(&socket, line)
     {
-        warn!("agent: can't tell the service manager: {error}");
+        warn!("agent: Failed to notify the service manager: {error}");
     }
 }
 

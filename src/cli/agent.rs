@@ -57,7 +57,7 @@ fn report(arguments: &Arguments, wrong: &[CliError], report: &Report) -> Result 
         let mut text = format!("==> {error}");
         if error.may_change() {
             // The error may end with a command to copy.
-            text.push_str("\n    (this may change until the start)");
+            text.push_str("\n    (this depends on the current state of the host)");
         }
         with_hint(&text, listen_hint(error))
     });
@@ -68,8 +68,7 @@ fn report(arguments: &Arguments, wrong: &[CliError], report: &Report) -> Result 
 /// The hint for an agent whose RPC address is in use.
 fn listen_hint(error: &StartError) -> Option<&'static str> {
     (error.taken_flag() == Some("rpc-addr")).then_some(
-        "an agent may already run (try `{program} info`), or another program uses the port. -rpc-addr takes another address, or \
-         off for no RPC",
+        "an agent may already be running (try `{program} info`), or another process is using the port. Use -rpc-addr to choose a different address, or -rpc-addr=off to disable RPC",
     )
 }
 

@@ -123,7 +123,7 @@ impl Arguments {
             }
             None => match rest.next() {
                 Some(value) => text_of(value).into_owned(),
-                None => return wrong(format!("flag needs an argument: write {}", spec.syntax())),
+                None => return wrong(format!("flag needs an argument: use {}", spec.syntax())),
             },
         };
         let value = if spec.takes_any_bytes {
@@ -131,14 +131,14 @@ impl Arguments {
         } else {
             // The value is shown as it was typed: it may be a path.
             let text = lossless::to_text(&value).map(Cow::into_owned);
-            text.ok_or_else(|| CliError::Usage(format!("the value of -{name} is not UTF-8")))?
+            text.ok_or_else(|| CliError::Usage(format!("the value of -{name} is not valid UTF-8")))?
         };
         match spec.kind {
             ValueKind::Switch if boolean(&value).is_none() => wrong(format!(
-                "invalid boolean value {value:?} for -{name}: write -{name}=true or -{name}=false"
+                "invalid boolean value {value:?} for -{name}: use -{name}=true or -{name}=false"
             )),
             ValueKind::Number if number(&value).is_none() => wrong(format!(
-                "invalid value {value:?} for flag -{name}: expected a whole number, such as 3"
+                "invalid value {value:?} for flag -{name}: expected an integer"
             )),
             _ => {
                 self.flags.push((spec.name, value));
@@ -155,14 +155,15 @@ impl Arguments {
             return Ok(());
         };
         let value = value.to_string_lossy();
-        let text = format!("-{name} takes its value only after \"=\"");
+        let text = format!("the boolean flag -{name} requires \"=\" before its value");
         if !self.spec.is_service() {
             return wrong(format!(
-                "{text}: write -{name}={value}, or -{name} -- {value} if it is an argument"
+                "{text}: use -{name}={value}, or -{name} -- {value} to pass it as an argument"
             ));
         }
-        self.warnings
-            .push(format!("{text}, so it is on here: write -{name}={value}"));
+        self.warnings.push(format!(
+            "{text}, so it is enabled here: use -{name}={value}"
+        ));
         Ok(())
     }
 
@@ -181,23 +182,28 @@ impl Arguments {
                 let mut words = words.iter();
                 words.find(|word| !word.is_empty()).map(|it| (it, advice))
             }
-            Words::None if !self.spec.is_service() => late.first().map(|it| (it, "flags go first")),
+            Words::None if !self.spec.is_service() => late
+                .first()
+                .map(|it| (it, "flags must come before arguments")),
             _ => None,
         };
         let name = self.spec.name;
         if let Some((word, advice)) = refused {
             return wrong(format!(
-                "`{name}` takes no argument like {word:?}: {advice}"
+                "`{name}` does not accept the argument {word:?}: {advice}"
             ));
         }
         if let Words::Named(_) = self.spec.words {
-            let text =
-                "stands after the first argument, so it counts as an argument: flags go first";
+            let text = "is treated as an argument, because flags must come before arguments";
             let warning = (!late.is_empty()).then(|| format!("{} {text}", quoted(&late)));
             self.warnings.extend(warning);
         } else if !words.is_empty() {
             let has_flags = words.iter().skip(1).any(|word| flag_of(word).is_some());
-            let advice = if has_flags { "; flags go first" } else { "" };
+            let advice = if has_flags {
+                "; flags must come before arguments"
+            } else {
+                ""
+            };
             let words = quoted(words);
             self.warnings.push(format!(
                 "`{name}` takes no arguments; ignored {words}{advice}"
@@ -247,7 +253,7 @@ impl Arguments {
     pub(super) fn pairs(&self, name: &str) -> Result<Vec<(String, String)>> {
         let pair = |text: String| match text.split_once('=') {
             Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-            _ => fail(format!("Error: Invalid tag: '{text}': write KEY=VALUE")),
+            _ => fail(format!("Error: Invalid tag: '{text}': expected KEY=VALUE")),
         };
         self.texts(&[name]).into_iter().map(pair).collect()
     }
@@ -370,8 +376,7 @@ Flags
         for (line, text) in [
             (
                 "-coalesce false deploy",
-                "-coalesce takes its value only after \"=\": write -coalesce=false, or -coalesce -- false if it is an \
-                 argument",
+                "the boolean flag -coalesce requires \"=\" before its value: use -coalesce=false, or -coalesce -- false to pass it as an argument",
             ),
             ("---node", "bad flag syntax: ---node"),
             ("--=x", "bad flag syntax: --=x"),
@@ -406,7 +411,7 @@ Flags
             (
                 spec("agent"),
                 "'' -node=a",
-                "`agent` takes no arguments; ignored \"\" \"-node=a\"; flags go first",
+                "`agent` takes no arguments; ignored \"\" \"-node=a\"; flags must come before arguments",
             ),
             (
                 spec("x *"),
@@ -416,7 +421,7 @@ Flags
             (
                 *NAMED,
                 "w -replay --max=3 -other",
-                "\"-replay\" \"--max=3\" stands after the first argument, so it counts as an argument: flags go first",
+                "\"-replay\" \"--max=3\" is treated as an argument, because flags must come before arguments",
             ),
         ] {
             let got = run(spec, line).unwrap();
@@ -426,12 +431,12 @@ Flags
             (
                 spec("x !write y"),
                 "-replay x",
-                "`x` takes no argument like \"x\": write y",
+                "`x` does not accept the argument \"x\": write y",
             ),
             (
                 spec("x"),
                 "x -node=a",
-                "`x` takes no argument like \"-node=a\": flags go first",
+                "`x` does not accept the argument \"-node=a\": flags must come before arguments",
             ),
         ] {
             let refused = run(spec, line).map(|_| ()).unwrap_err();
@@ -441,7 +446,7 @@ Flags
         let got = run(spec("agent"), "-replay false -node=a").unwrap();
         assert!(got.is_on("replay") && got.text("node").is_none());
         assert_eq!(got.warnings.len(), 2);
-        assert!(got.warnings[0].contains("write -replay=false"), "{got:?}");
+        assert!(got.warnings[0].contains("use -replay=false"), "{got:?}");
         assert!(got.warnings[1].contains("\"-node=a\""), "{got:?}");
     }
 

@@ -48,11 +48,11 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     }
     let words = arguments.text_words();
     let Some((shell, line)) = words.split_first() else {
-        return wrong("Write -install=/usr/local, or the name of a shell: bash, zsh or fish.");
+        return wrong("Specify a shell (bash, zsh or fish) or -install=PATH.");
     };
     let Some((_, _, script)) = SCRIPTS.iter().find(|(name, ..)| name == shell) else {
         return wrong(format!(
-            "There are completions for bash, zsh and fish, not for {shell:?}."
+            "Unsupported shell {shell:?}. Completions are available for bash, zsh and fish."
         ));
     };
     let Some((_, line)) = line.split_first() else {
@@ -89,7 +89,7 @@ fn install(folder: &Path) -> Result {
         write_for_all(&path, text.as_bytes())
             .map_err(failed(&format!("Error writing {}", path.display())))?;
     }
-    print(&format!("Installed below {}/share", folder.display()));
+    print(&format!("Installed under {}/share", folder.display()));
     Ok(())
 }
 

@@ -32,7 +32,7 @@ pub(super) fn query(arguments: &Arguments) -> Result {
     let Ok(format) = Format::of(arguments) else {
         let format = arguments.given("format").unwrap_or_default();
         return fail(format!(
-            "Invalid format: {format}: write -format=text or -format=json"
+            "Invalid format: {format}: use -format=text or -format=json"
         ));
     };
     let request = request(arguments)?;

@@ -17,7 +17,7 @@ const AGENT_ERRORS: &[(&str, &str)] = &[
         "close some connections, or raise the agent's rpc_max_clients",
     ),
     (
-        "queries are not done yet",
+        "queries are still open",
         "send fewer concurrent queries (bench: -depth), or use more connections",
     ),
     (

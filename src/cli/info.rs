@@ -52,8 +52,7 @@ pub(super) fn rtt(arguments: &Arguments) -> Result {
 fn coordinate(client: &mut Client, node: &str) -> Result<Coordinate> {
     client.coordinate(node)?.ok_or_else(|| {
         let text = format!("Could not find a coordinate for node {}", quoted(node));
-        let hint = "check the name with `{program} members`. A new node gets its coordinate after some seconds, \
-                    unless its agent has disable_coordinates";
+        let hint = "check the name with `{program} members`. A new node needs a few seconds to get a coordinate, and has none if disable_coordinates is set";
         CliError::Failed(with_hint(&text, Some(hint)))
     })
 }
@@ -70,16 +69,22 @@ pub(super) fn resolve(arguments: &Arguments) -> Result {
     let stats = client.stats()?;
     let stat = |section: &str, key: &str| stats.get(section)?.get(key);
     let Some(domain) = stat("process", "dns_domain") else {
-        return failed("The agent has no DNS server", "start it with -dns-addr");
+        return failed(
+            "The agent's DNS server is not enabled",
+            "start the agent with -dns-addr",
+        );
     };
     let name = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
     let local = stat("agent", "name").map_or("", |local| local);
     let Some(asked) = Asked::parse(&name, domain, local) else {
         let text = format!(
-            "The agent's DNS only answers for names that end in .{}",
+            "The agent's DNS server only serves names that end in .{}",
             line(domain)
         );
-        return failed(&text, "write NAME.node or VALUE.KEY.tag before the domain");
+        return failed(
+            &text,
+            "use NAME.node or VALUE.KEY.tag, followed by the domain",
+        );
     };
     let members = client.members()?;
     let found = members
@@ -100,7 +105,7 @@ pub(super) fn resolve(arguments: &Arguments) -> Result {
     }
     if is_ambiguous {
         return failed(
-            "Several members have this name in upper or lower case, so DNS does not answer",
+            "The name is ambiguous: several members have names that differ only in case",
             "use one of the names above",
         );
     }
@@ -109,8 +114,8 @@ pub(super) fn resolve(arguments: &Arguments) -> Result {
         return Ok(());
     }
     failed(
-        "No living member has this name or tag",
-        "`{program} members` lists names and tags",
+        "No live member has this name or tag",
+        "run `{program} members` to list names and tags",
     )
 }
 

@@ -24,7 +24,7 @@ pub(super) fn join(arguments: &Arguments) -> Result {
     let joined = wait_for(&mut client, &pending, &what)?;
     if let Some(error) = joined.error {
         let text = format!("Error joining the cluster: {}", error.trim_end());
-        let some = format!("{} of {} answered", joined.count, addresses.len());
+        let some = format!("{} of {} responded", joined.count, addresses.len());
         let hint =
             for_agent_error(&error).map_or_else(|| some.clone(), |hint| format!("{some}; {hint}"));
         return fail(with_hint(&text, Some(&hint)));
@@ -47,25 +47,25 @@ pub(super) fn force_leave(arguments: &Arguments) -> Result {
     let [node] = &nodes[..] else {
         let count = nodes.len();
         return wrong(format!(
-            "A node name must be specified to force leave. Write one name, not {count}."
+            "A node name must be specified to force leave. Expected one name, got {count}."
         ));
     };
     let (mut client, name) = (connect(arguments)?, quoted(node));
     let before = status(&mut client, node)?;
     let is_missing = before.is_none() && missing(&mut client)?.contains(node.as_str());
     if before.is_some() && own_name(&mut client)? == **node {
-        let text = format!("Error force leaving: {name} is the agent's own node");
+        let text = format!("Error force leaving: {name} is the local node");
         return fail(with_hint(
             &text,
-            Some("`{program} leave` makes it leave, and stops the agent"),
+            Some("run `{program} leave` to leave the cluster and stop the agent"),
         ));
     }
     client.force_leave(node, arguments.is_on("prune"))?;
     match before {
         Some(MemberStatus::Alive) if is_back(&mut client, node)? => fail(with_hint(
-            &format!("Error force leaving: {name} is alive, so it stays a member"),
+            &format!("Error force leaving: {name} is alive and remains a member"),
             Some(
-                "to stop it, run `{program} leave` on its machine; -prune removes it although it runs",
+                "to stop the node, run `{program} leave` on its host; to remove it while it is running, use -prune",
             ),
         )),
         Some(_) => Ok(()),
@@ -74,7 +74,7 @@ pub(super) fn force_leave(arguments: &Arguments) -> Result {
         None => {
             let program = program();
             print_error(&format!(
-                "Warning: the agent knows no member named {name}; `{program} members` lists all names"
+                "Warning: there is no member named {name}; run `{program} members` to list all members"
             ));
             Ok(())
         }

@@ -63,8 +63,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     let Some(operation) = operation else {
         if count > 0 {
             return fail(fill(&format!(
-                "Error rotating keys: nothing was changed, as these members have failed and would be locked out: {names}. Wait for \
-                 them, or remove them with `{{program}} force-leave NODE`."
+                "Error rotating keys: nothing was changed, because these members have failed and would be locked out: {names}. Wait for them to recover, or remove them with `{{program}} force-leave NODE`."
             )));
         }
         rotate_keys(&mut client)?;
@@ -72,14 +71,14 @@ pub(super) fn run(arguments: &Arguments) -> Result {
         let (count, away) = with(&[MemberStatus::Leaving, MemberStatus::Left]);
         if count > 0 {
             print_error(&format!(
-                "Warning: these members have left, and need the new key as encrypt_key to come back: {away}"
+                "Warning: these members have left and need the new key as their encrypt_key to rejoin: {away}"
             ));
         }
         return Ok(());
     };
     if count > 0 && *operation != KeyOperation::List {
         print_error(&format!(
-            "Warning: {count} failed members miss this change: {names}. Repeat it when they are back; without the key in use they can't rejoin"
+            "Warning: {count} failed members will miss this change: {names}. Repeat it when they recover; they cannot rejoin without the primary key"
         ));
     }
     let report = carry_out(&mut client, operation)?;
@@ -98,7 +97,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     let others = unknown(&report);
     if *operation == KeyOperation::List && others > 0 && others < report.responses {
         print_error(&format!(
-            "Warning: {others} members can't tell whether they have a keyring file"
+            "Warning: {others} members do not report whether they have a keyring file"
         ));
     }
     Ok(())
@@ -139,7 +138,7 @@ fn tell_of_restarts(report: &KeyReport) {
     let (names, count) = (&report.forgetful, report.forgetful.len());
     if count > 0 {
         print_error(&format!(
-            "Warning: {count} of {} members keep no keyring file, so after a restart they only know their -encrypt key: {}",
+            "Warning: {count} of {} members have no keyring file and will revert to their -encrypt key after a restart: {}",
             report.nodes,
             some_names(names.iter().map(String::as_str))
         ));
@@ -172,27 +171,27 @@ fn rotate_keys(client: &mut Client) -> Result {
                 let back = if is_used {
                     String::new()
                 } else {
-                    format!(" To go back: `{{program}} keys -remove={new}`")
+                    format!(" To roll back, run `{{program}} keys -remove={new}`")
                 };
                 return fail(fill(&format!(
-                    "{text}\nStopped. All members can still talk to each other. To continue, repeat the missing steps: `{{program}} keys \
+                    "{text}\nRotation stopped. All members can still communicate. To resume, run the remaining steps: `{{program}} keys \
                      -install={new}`, then -use={new}, then -remove=KEY for each old key.{back}"
                 )));
             }
             step => step?,
         };
     }
-    print("==> All members now use only the new key. New members need it as encrypt_key");
+    print("==> All members now use only the new key. Set it as encrypt_key on new members");
     let names = some_names(report.forgetful.iter().map(String::as_str));
     if !names.is_empty() {
         print(&format!(
-            "Now put the new key into the configuration of {names}. Until then they drop out when they restart"
+            "Update encrypt_key on {names}; otherwise they cannot rejoin after a restart"
         ));
     }
     match unknown(&report) {
         0 => {}
         count => print(&format!(
-            "Do the same on {count} other members if they have no keyring file: they can't tell"
+            "{count} other members do not report whether they have a keyring file; update encrypt_key on those that have none"
         )),
     }
     Ok(())

@@ -128,7 +128,7 @@ fn warn_of_status(status: &str) {
     if is_word && !STATUSES.contains(&status) {
         let statuses = STATUSES.join(", ");
         print_error(&format!(
-            "Warning: no member has the status {status:?}; there are {statuses}"
+            "Warning: no member has the status {status:?}; valid statuses are {statuses}"
         ));
     }
 }
@@ -227,14 +227,16 @@ fn advice_for_missing(client: &mut Client, count: usize) -> String {
         .partition(|member| member.status == MemberStatus::Alive);
     match (&alive[..], &others[..]) {
         _ if alive.len() >= count => {
-            ". The others don't match the filters: see `{program} members`".to_owned()
+            ". The other members do not match the filters; see `{program} members`".to_owned()
         }
         ([own], []) => format!(
-            ". `{{program}} why {}` says why this node is alone",
+            ". Run `{{program}} why {}` to find out why this node has no peers",
             own.name
         ),
-        (_, []) => ". `{program} why` on a missing machine says why it is alone".to_owned(),
-        _ => ". `{program} why` says why the others are gone".to_owned(),
+        (_, []) => {
+            ". Run `{program} why` on a missing node to find out why it has not joined".to_owned()
+        }
+        _ => ". Run `{program} why` to diagnose the missing members".to_owned(),
     }
 }
 

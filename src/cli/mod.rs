@@ -172,7 +172,7 @@ pub fn main() -> ExitCode {
     let code = run();
     match output::unwritten() {
         Some(error) => {
-            print_error(&format!("Error: some output is lost: {error}"));
+            print_error(&format!("Error: failed to write output: {error}"));
             ExitCode::FAILURE
         }
         None => code,
@@ -221,7 +221,7 @@ fn run() -> ExitCode {
                     &COMMANDS.iter().map(|it| it.name).collect::<Vec<_>>(),
                 ),
             };
-            let advice = texts::did_you_mean(&names, "`{program} help` lists the commands");
+            let advice = texts::did_you_mean(&names, "run `{program} help` for a list of commands");
             let name = printable::line(&name);
             print_error(&format!("Unknown command: {name}; {}", fill(&advice)));
             ExitCode::from(UNKNOWN_COMMAND)

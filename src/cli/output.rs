@@ -77,7 +77,7 @@ impl Format {
             None | Some("text") => Ok(Self::Text),
             Some("json") => Ok(Self::Json),
             Some(other) => fail(format!(
-                "Encoding error: Invalid output format {}: write -format=text or -format=json",
+                "Encoding error: Invalid output format {}: use -format=text or -format=json",
                 printable::quoted(other)
             )),
         }

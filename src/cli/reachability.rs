@@ -14,11 +14,11 @@ use crate::model::{MemberStatus, QueryRequest};
 use crate::serf::why::PING_QUERY;
 
 const WHAT_TO_CHECK: &str = "
-What to check:
-* each node can reach every other one at its address and port
-* an address set with -advertise leads to the node
-* no node is behind a NAT
-* firewalls let TCP and UDP pass on the port";
+Check that:
+* every node can reach every other node at its gossip address and port
+* addresses set with -advertise are routed to the right node
+* no node is behind NAT
+* firewalls allow both TCP and UDP on the gossip port";
 
 pub(super) fn run(arguments: &Arguments) -> Result {
     let verbose = arguments.is_on("verbose");
@@ -53,7 +53,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
             }
         }
         let heard = answers.acks.len();
-        progress.show(&format!("{heard} of {alive} live members have answered"));
+        progress.show(&format!("{heard} of {alive} live members have responded"));
         ControlFlow::Continue(())
     })?;
     drop(progress);
@@ -66,7 +66,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     let acks: usize = answers.acks.values().sum();
     let has_duplicates = acks > answers.acks.len();
     if has_duplicates {
-        print("Several nodes have the same name. Give each a name of its own (-node).");
+        print("Several nodes have the same name. Give each node a unique name (-node).");
     }
     let from_whom: BTreeSet<&str> = answers.acks.keys().map(String::as_str).collect();
     let list = |names: &BTreeSet<&str>, than: &BTreeSet<&str>| {
@@ -78,20 +78,20 @@ pub(super) fn run(arguments: &Arguments) -> Result {
         print("Received more acks than live nodes! Acks from non-live nodes:");
         list(&from_whom, &live);
         print(&format!(
-            "Some members answer although they are listed as failed: check their configuration, and whether the network drops packets.\n{WHAT_TO_CHECK}"
+            "Some members responded even though they are marked as failed. This can be caused by misconfiguration or packet loss.\n{WHAT_TO_CHECK}"
         ));
     } else if acks < alive {
         print("Received less acks than live nodes! Missing acks from:");
         list(&live, &from_whom);
         print(&format!(
-            "The query to these members, or their answers, got lost.\n{WHAT_TO_CHECK}"
+            "Either the query did not reach these members, or their acks were lost.\n{WHAT_TO_CHECK}"
         ));
     } else {
         print("Successfully contacted all live nodes");
     }
     if !answers.responses.is_empty() {
         print(
-            "Between some nodes only UDP or only TCP works: check firewalls and routers. They report:",
+            "Some nodes can communicate over only UDP or only TCP. Check firewalls and routers on these paths:",
         );
     }
     for (from, paths) in &answers.responses {

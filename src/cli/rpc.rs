@@ -27,11 +27,10 @@ pub(super) fn options(arguments: &Arguments) -> Result<Options> {
     let address = address.as_deref().unwrap_or("127.0.0.1:7373");
     let key = given("rpc-auth").or_else(|| variable("SERF_RPC_AUTH"));
     let key = Secret::from(key.unwrap_or_default());
-    let expected = "write host:port, as 127.0.0.1:7373, or unix:/path";
     match address.parse() {
         Ok(address) => Ok(Options::new(address).auth_key(key.as_str())),
         Err(error) => fail(format!(
-            "Error connecting to Serf agent: {error}; {expected}"
+            "Error connecting to Serf agent: invalid -rpc-addr or SERF_RPC_ADDR: {error}"
         )),
     }
 }
@@ -58,7 +57,7 @@ pub(super) fn own_name(client: &mut Client) -> Result<String> {
         .stats()
         .map_err(call_failed("Error querying agent"))?;
     let name = stats.get("agent").and_then(|agent| agent.get("name"));
-    let unknown = "Error querying agent: it does not tell its name";
+    let unknown = "Error querying agent: the response does not include the node name";
     name.cloned()
         .ok_or_else(|| CliError::Failed(unknown.to_owned()))
 }
@@ -76,7 +75,7 @@ pub(super) fn name_and_payload(
             Ok((name, payload.map(OsString::into_vec)))
         }
         _ => wrong(
-            "Too many command line arguments. Only a name and payload must be specified. A payload of several words goes in quotes.",
+            "Too many command line arguments. Only a name and payload must be specified. Quote a payload that contains spaces.",
         ),
     }
 }

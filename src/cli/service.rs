@@ -55,7 +55,7 @@ pub(super) fn check<S: PartialEq>(
     };
     if sources(&theirs) != sources(arguments) {
         print(&format!(
-            "Checked as root. For the user and the rights of the service serfling, check with its flags:{given}"
+            "Checked as root. To check with the user and permissions of the serfling service, use its flags:{given}"
         ));
         return None;
     }
@@ -110,11 +110,11 @@ impl Copy {
                 .output()
         });
         let started = started.map_err(|error| {
-            CliError::Failed(format!("Error checking as the service serfling: {error}"))
+            CliError::Failed(format!("Error checking as the serfling service: {error}"))
         })?;
         let [out, errors] = [out, errors].map(|path| fs::read_to_string(path).unwrap_or_default());
         let (out, errors) = (out.trim_end(), errors.trim_end());
-        print("Checked as the service serfling, with its user and its rights:");
+        print("Checked with the user and permissions of the serfling service:");
         if !out.is_empty() {
             print(out);
         }

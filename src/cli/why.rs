@@ -47,7 +47,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
             }
             report.is_gone
         }
-        _ => return wrong("Write the name of one member, or none for all that have failed."),
+        _ => return wrong("Specify one node name, or none to diagnose all failed members."),
     };
     if is_gone {
         return Err(CliError::Code(2));
@@ -91,7 +91,7 @@ fn explain_failed(client: &mut Client, members: &[Member], format: Format) -> Re
             let more = failed.len() - reports.len();
             if more > 0 {
                 print(&format!(
-                    "{more} more members have failed: `serfling why NAME` explains one of them."
+                    "{more} more members have failed. Run `serfling why NAME` to diagnose each one."
                 ));
             }
         }
@@ -143,7 +143,7 @@ fn collect(client: &mut Client, name: &str, members: &[Member]) -> Result<Vec<An
             arrived.insert(from.clone(), Instant::now());
         }
         let (heard, all) = (answers.acks.len(), alive.len());
-        progress.show(&format!("{heard} of {all} members have answered"));
+        progress.show(&format!("{heard} of {all} members have responded"));
         let is_heard = |name: &&str| answers.responses.contains_key(*name);
         let is_there = |name: &&str| answers.acks.contains_key(*name);
         // The agent's own answer comes first. If it reaches nobody, there is nothing to wait for.
@@ -158,7 +158,7 @@ fn collect(client: &mut Client, name: &str, members: &[Member]) -> Result<Vec<An
     });
     let answers = answers.map_err(|error| match error {
         CliError::Client(ClientError::Agent(text)) => {
-            let hint = "Serf's own agents can't ask this: use that of another member (-rpc-addr)";
+            let hint = "this command requires a serfling agent; use -rpc-addr to connect to one";
             CliError::Failed(with_hint(&format!("Error: {text}"), Some(hint)))
         }
         error => error,
@@ -191,22 +191,22 @@ fn unknown(client: &mut Client, name: &str, members: &[Member]) -> Result {
         .filter_map(|(source, _)| {
             let (address, reason) = source.split_once(' ')?;
             let reason = match reason.split_once(' ')?.1 {
-                "decrypt" => "another encryption key",
-                "label" => "another gossip_label",
-                "not_allowed" => "an address outside gossip_allowed_cidrs",
+                "decrypt" => "encryption key mismatch",
+                "label" => "gossip_label mismatch",
+                "not_allowed" => "not in gossip_allowed_cidrs",
                 _ => return None,
             };
-            Some(format!("{address} for {reason}"))
+            Some(format!("{address} ({reason})"))
         })
         .collect();
     let names: Vec<&str> = members.iter().map(|member| &*member.name).collect();
     let hint = if refused.is_empty() {
-        let otherwise = "it never joined, or was gone for long; its own log says why";
+        let otherwise = "the node never joined or was removed long ago; check its log";
         did_you_mean(&similar(name, &names), otherwise)
     } else {
         let refused = some_names(refused.iter().map(String::as_str));
-        format!("the agent refuses some nodes, and it may be one of them: {refused}")
+        format!("the node may be one of those that the agent is rejecting: {refused}")
     };
-    let text = format!("Error: no member remembers {}", quoted(name));
+    let text = format!("Error: no member has any record of {}", quoted(name));
     fail(with_hint(&text, Some(&hint)))
 }

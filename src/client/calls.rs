@@ -391,7 +391,7 @@ impl Message {
             [] => Ok(T::default()),
             body if body.len() <= OTHERS_BYTES_MAX => decode(body),
             body => {
-                let text = format!("an answer of {} bytes", body.len());
+                let text = format!("a response of {} bytes", body.len());
                 Err(ClientError::Protocol(text))
             }
         }

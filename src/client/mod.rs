@@ -117,7 +117,7 @@ pub type Result<T, E = ClientError> = std::result::Result<T, E>;
 #[non_exhaustive]
 pub enum ClientError {
     /// The agent can't be reached.
-    #[error("can't connect to the agent at {address}: {source}")]
+    #[error("cannot connect to the agent at {address}: {source}")]
     Connect {
         /// The agent's address.
         address: RpcAddr,
@@ -125,22 +125,24 @@ pub enum ClientError {
         source: std::io::Error,
     },
     /// The agent did not answer in time.
-    #[error("timeout while waiting for the agent's response")]
+    #[error("timeout while waiting for a response from the agent")]
     Timeout,
     /// The agent closed the connection.
-    #[error("client closed: the agent ended the connection")]
+    #[error("client closed: the agent closed the connection")]
     Closed,
     /// The connection broke.
-    #[error("the connection to the agent broke: {0}")]
+    #[error("lost the connection to the agent: {0}")]
     Io(std::io::Error),
     /// The agent answered with this error.
     #[error("{0}")]
     Agent(String),
     /// The data are not the RPC protocol.
-    #[error("the agent sent something else than RPC: {0}")]
+    #[error("invalid RPC response: {0}")]
     Protocol(String),
     /// Too many records or answers wait to be taken, so nothing more can be read. Contains the limit, in bytes.
-    #[error("more than {0} bytes of records and answers wait to be taken; read them first")]
+    #[error(
+        "more than {0} bytes of records and responses are buffered; read them before sending more requests"
+    )]
     Backlog(usize),
 }
 

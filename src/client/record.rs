@@ -60,9 +60,9 @@ impl StreamEvent {
             }
             name => {
                 let mut kinds = MemberEventKind::ALL.into_iter();
-                let kind = kinds.find(|kind| kind.as_str() == name).ok_or_else(|| {
-                    ClientError::Protocol(format!("an event of the unknown kind '{name}'"))
-                })?;
+                let kind = kinds
+                    .find(|kind| kind.as_str() == name)
+                    .ok_or_else(|| ClientError::Protocol(format!("unknown event type '{name}'")))?;
                 let MemberEventRecord { members, .. } = decode(bytes)?;
                 let members = members.into_iter();
                 let members = members.filter_map(|member| member.into_member()).collect();
@@ -125,7 +125,7 @@ impl QueryReply {
             }),
             "done" => Ok(Self::Done),
             other => Err(ClientError::Protocol(format!(
-                "a query record of the unknown type '{other}'"
+                "unknown query record type '{other}'"
             ))),
         }
     }

@@ -78,7 +78,7 @@ impl Dns {
         let domain = domain.strip_suffix('.').unwrap_or(domain);
         if domain.len() > DOMAIN_BYTES_MAX || !name::is_host_name(domain) {
             let reason = format!(
-                "{domain:?} is not a domain: use letters, digits, hyphens and dots, at most {DOMAIN_BYTES_MAX} bytes"
+                "{domain:?} is not a valid domain; use letters, digits, hyphens and dots, up to {DOMAIN_BYTES_MAX} bytes"
             );
             return Err(InvalidField::new("dns_domain", reason));
         }

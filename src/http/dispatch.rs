@@ -200,7 +200,7 @@ fn metrics<C: Cluster>(
             sessions.write_metrics(cluster, &mut metrics);
             Ok(metrics.respond())
         }
-        Some(_) => Err(bad("format is prometheus or json")),
+        Some(_) => Err(bad("format must be prometheus or json")),
     }
 }
 
@@ -244,7 +244,8 @@ fn fire_event<C: Cluster>(
     // Consul's filters are not supported. Ignoring them would send the event to all nodes, so the request is refused.
     for filter in ["node", "service", "tag"] {
         if parameters.get(filter).is_some() {
-            let message = format!("events go to every node: {filter} is for /v1/query/");
+            let message =
+                format!("events are sent to all nodes; {filter} is only supported by /v1/query/");
             return Err(bad(message));
         }
     }
@@ -284,7 +285,9 @@ fn filters(parameters: &Fields) -> Result<Vec<EventFilter>, Response> {
     let filters = EventFilter::parse_list(&lists.join(","));
     let filters = filters.map_err(|error| bad(error.to_string()))?;
     if filters.len() > FILTERS_MAX {
-        return Err(bad(format!("a stream may have {FILTERS_MAX} filters")));
+        return Err(bad(format!(
+            "too many filters; the limit is {FILTERS_MAX} per stream"
+        )));
     }
     Ok(filters)
 }

@@ -127,7 +127,7 @@ impl HttpServer {
             ("allowed_names", &config.allowed_names),
         ] {
             if names.iter().any(String::is_empty) {
-                return Err(InvalidField::new(field, "an empty name is no host's"));
+                return Err(InvalidField::new(field, "names must not be empty"));
             }
         }
         Ok(Self {
@@ -322,7 +322,7 @@ impl HttpServer {
             Ok((route, wait))
         });
         let route = route.inspect_err(|refusal| {
-            debug!(client = id.number(); "agent.http: Refusing a request: {}", refusal.status);
+            debug!(client = id.number(); "agent.http: Rejecting a request: {}", refusal.status);
         });
         match route {
             Ok((route, wait)) => {

@@ -103,7 +103,7 @@ pub(super) fn request(
 ) -> Result<QueryRequest, Response> {
     let relay_factor = parameters.get("relay-factor").map(|text| {
         let factor = text.parse::<u8>();
-        factor.map_err(|_| bad("relay-factor must be 0 to 255"))
+        factor.map_err(|_| bad("relay-factor must be between 0 and 255"))
     });
     Ok(QueryRequest {
         name,
@@ -130,7 +130,7 @@ pub(super) fn tag_filters<'a, T>(
             .map(|(tag, expression)| (part(tag), part(expression)))
     });
     let filters: Option<_> = filters.collect();
-    filters.ok_or_else(|| bad("write a filter by tag as tag=NAME=EXPRESSION"))
+    filters.ok_or_else(|| bad("a tag filter must have the form tag=NAME=REGEXP"))
 }
 
 /// A duration such as `5s`, `500ms` or `2m`; a number without a unit means seconds.
@@ -150,7 +150,7 @@ pub(super) fn duration(name: &str, text: &str) -> Result<Duration, Response> {
         .filter(|time| !time.is_zero() && *time <= TIMEOUT_MAX)
         .ok_or_else(|| {
             bad(format!(
-                "{name} is a time up to ten minutes, such as 5s, 500ms or 2m"
+                "{name} must be a duration of at most 10 minutes, such as 5s, 500ms or 2m"
             ))
         })
 }

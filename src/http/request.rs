@@ -141,7 +141,7 @@ impl Parser {
                 },
             },
             _ if line.is_empty() => Expect::ChunkSize,
-            _ => return Err(bad("a chunk is longer than its size says")),
+            _ => return Err(bad("a chunk is longer than its declared size")),
         };
         Ok((used, Parsed::Incomplete))
     }
@@ -166,7 +166,7 @@ impl Parser {
             .first()
             .is_some_and(|first| !first.is_ascii_alphabetic())
         {
-            return Err(bad("not an HTTP request; HTTPS is not served here"));
+            return Err(bad("not an HTTP request; HTTPS is not supported"));
         }
         let Some(length) = find_head_end(input, self.looked_at) else {
             if input.len() > HEAD_BYTES_MAX {
@@ -186,7 +186,8 @@ impl Parser {
 }
 
 fn too_long() -> Response {
-    let message = format!("a request's line and headers may have {HEAD_BYTES_MAX} bytes together");
+    let message =
+        format!("the request line and headers exceed the limit of {HEAD_BYTES_MAX} bytes");
     Response::error("431 Request Header Fields Too Large", &message)
 }
 
@@ -214,9 +215,9 @@ fn read_head(bytes: &[u8]) -> Result<(Head, Expect), Response> {
     let mut request = httparse::Request::new(&mut headers);
     match request.parse(bytes) {
         Ok(httparse::Status::Complete(_)) => {}
-        Ok(httparse::Status::Partial) => return Err(bad("the request's head is not complete")),
+        Ok(httparse::Status::Partial) => return Err(bad("the request headers are incomplete")),
         Err(httparse::Error::TooManyHeaders) => {
-            let message = format!("a request may have {HEADERS_MAX} headers");
+            let message = format!("too many headers; the limit is {HEADERS_MAX}");
             return Err(Response::error(
                 "431 Request Header Fields Too Large",
                 &message,
@@ -246,11 +247,11 @@ fn read_head(bytes: &[u8]) -> Result<(Head, Expect), Response> {
     }
     for name in ["host", "content-length", "transfer-encoding"] {
         if head.headers.all(name).nth(1).is_some() {
-            return Err(bad(format!("the header {name} comes twice")));
+            return Err(bad(format!("duplicate {name} header")));
         }
     }
     if is_1_1 && head.headers.get("host").is_none() {
-        return Err(bad("a request of HTTP/1.1 needs the header Host"));
+        return Err(bad("HTTP/1.1 requests must have a Host header"));
     }
     let is_close = |option: &str| option.trim().eq_ignore_ascii_case("close");
     let closes = head
@@ -281,7 +282,7 @@ fn read_head(bytes: &[u8]) -> Result<(Head, Expect), Response> {
         }
         Some(_) if length.is_some() || !is_1_1 => {
             return Err(bad(
-                "Transfer-Encoding goes neither with Content-Length nor with HTTP/1.0",
+                "Transfer-Encoding cannot be used with Content-Length or HTTP/1.0",
             ));
         }
         Some(_) => Expect::ChunkSize,
@@ -292,7 +293,7 @@ fn read_head(bytes: &[u8]) -> Result<(Head, Expect), Response> {
 
 /// Refuses a too large body.
 fn body_too_large() -> Response {
-    let message = format!("a request's body may have {BODY_BYTES_MAX} bytes");
+    let message = format!("the request body exceeds the limit of {BODY_BYTES_MAX} bytes");
     Response::error("413 Content Too Large", &message)
 }
 
@@ -329,7 +330,7 @@ fn next_line(input: &[u8], longest: usize) -> Result<Option<&[u8]>, Response> {
     let is_special = |byte: &u8| byte.is_ascii_control() && *byte != b'\t';
     let Some(end) = input.iter().take(longest).position(is_special) else {
         return if input.len() >= longest {
-            Err(bad("a line between chunks is too long"))
+            Err(bad("a chunk header or trailer is too long"))
         } else {
             Ok(None)
         };
@@ -340,7 +341,9 @@ fn next_line(input: &[u8], longest: usize) -> Result<Option<&[u8]>, Response> {
     } else if rest == b"\r" {
         Ok(None)
     } else {
-        Err(bad("a line between chunks has a control character"))
+        Err(bad(
+            "a chunk header or trailer contains a control character",
+        ))
     }
 }
 
@@ -350,6 +353,6 @@ fn chunk_size(line: &[u8]) -> Result<usize, Response> {
     let digits = digits.trim_ascii_end();
     let is_number = !digits.is_empty() && digits.iter().all(u8::is_ascii_hexdigit);
     let text = std::str::from_utf8(digits).ok().filter(|_| is_number);
-    let text = text.ok_or_else(|| bad("the size of a chunk is not a hexadecimal number"))?;
+    let text = text.ok_or_else(|| bad("the chunk size is not a hexadecimal number"))?;
     usize::from_str_radix(text, 16).map_err(|_| body_too_large())
 }

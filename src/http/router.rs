@@ -107,7 +107,7 @@ impl Fields {
             .map(|value| match value {
                 "" | "true" | "1" => Ok(true),
                 "false" | "0" => Ok(false),
-                _ => Err(bad(format!("{name} is true or false"))),
+                _ => Err(bad(format!("{name} must be true or false"))),
             })
             .transpose()
     }
@@ -136,11 +136,11 @@ pub(super) fn route(method: &str, target: &str) -> Result<Route, Response> {
         Some((endpoint, allowed, argument))
     });
     let Some((endpoint, allowed, argument)) = found else {
-        let message = "there is nothing here: see /v1/agent/members, or /ui/ in a browser";
+        let message = "not found; try /v1/agent/members, or /ui/ in a browser";
         return Err(Response::error("404 Not Found", message));
     };
     if !allowed.split(", ").any(|known| known == method) {
-        let message = format!("this takes {allowed}, not {method}");
+        let message = format!("method {method} is not allowed; use {allowed}");
         let refusal = Response::error("405 Method Not Allowed", &message);
         return Err(refusal.with_header("Allow", allowed));
     }
@@ -169,7 +169,7 @@ fn parameters(query: &str) -> Result<Fields, Response> {
     };
     let pairs: Vec<_> = pairs.take(PARAMETERS_MAX + 1).map(pair).collect();
     if pairs.len() > PARAMETERS_MAX {
-        let message = format!("a request may have {PARAMETERS_MAX} parameters");
+        let message = format!("too many query parameters; the limit is {PARAMETERS_MAX}");
         return Err(bad(message));
     }
     Ok(Fields(pairs))
@@ -207,7 +207,8 @@ impl Config {
     ) -> Result<(), Response> {
         let is_api = sessions.connections.service(id) == Some(Service::Http);
         if !is_api && route.endpoint != Endpoint::Metrics {
-            let message = "there is nothing here but /metrics: http_addr serves the rest";
+            let message =
+                "not found; this address only serves /metrics, and the HTTP API is on http_addr";
             return Err(Response::error("404 Not Found", message));
         }
         let needs_key = is_api && sessions.has_auth_key();
@@ -276,13 +277,13 @@ impl Config {
             Some("same-origin") => return Ok(()),
             None | Some("none") => {}
             Some(_) if follows_link => {}
-            Some(_) => return Err(refused("a page of another site")),
+            Some(_) => return Err(refused("another site")),
         }
         let Some(origin) = head.headers.get("origin") else {
             // Old browsers don't say from which site a form comes.
             let is_form = head.method == "POST" && is_browser(head) && !needs_key;
             return if is_form {
-                Err(refused("an unknown page"))
+                Err(refused("an unknown origin"))
             } else {
                 Ok(())
             };
@@ -308,13 +309,15 @@ fn is_browser(head: &Head) -> bool {
 
 fn check_key(sessions: &mut Sessions, id: SessionId, head: &Head) -> Result<(), Response> {
     let message = match &head.token {
-        None => "this agent needs a key (rpc_auth): send it as \"Authorization: Bearer KEY\"",
+        None => {
+            "authentication required; send the auth token (rpc_auth) as \"Authorization: Bearer TOKEN\""
+        }
         Some(token) => match sessions.check_key(id, token.as_str().as_bytes()) {
             KeyCheck::Right => return Ok(()),
-            KeyCheck::Wrong => "this is not the agent's key (rpc_auth)",
+            KeyCheck::Wrong => "invalid auth token (rpc_auth)",
             KeyCheck::TooMany => {
                 sessions.connections.finish(id);
-                "too many wrong keys"
+                "too many failed authentication attempts"
             }
         },
     };
@@ -322,10 +325,10 @@ fn check_key(sessions: &mut Sessions, id: SessionId, head: &Head) -> Result<(), 
     Err(Response::error("403 Forbidden", message).with_header("WWW-Authenticate", "Bearer"))
 }
 
-/// The answer to a page of another site.
+/// The answer to another site.
 fn refused(from: &str) -> Response {
     let message = format!(
-        "pages of other sites may not use this agent, and this request comes from {from}; if that is a proxy in front of it, add its name to http_allowed_names"
+        "cross-origin request from {from} rejected; if that is a reverse proxy for this agent, add its name to http_allowed_names"
     );
     Response::error("403 Forbidden", &message)
 }

@@ -167,8 +167,8 @@ const PAGE: &str = include_str!("ui.html");
 /// change of the page, a test prints the new hashes.
 const POLICY: &str = concat!(
     "default-src 'none'; ",
-    "style-src 'sha256-FmTcOq21P8rl1sLPGIFbYEqOEX0BDD07xeMaIOZuP/4='; ",
-    "script-src 'sha256-zjVh+YqU0jUTL8/J/ty2nASTHkN3H7iGDiDbGS1oUl0='; ",
+    "style-src 'sha256-4kL+rjX6/u8+uu94xLQ27hdT0eEJBG09Q65BgKkr0JI='; ",
+    "script-src 'sha256-8gQ1MTaMjt+Hsdi4DoVe9r6aJGNgnL6raD/tCIt5gqw='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 

@@ -41,7 +41,7 @@ impl Wait {
         };
         let known: u64 = known
             .parse()
-            .map_err(|_| bad("index is the number in X-Consul-Index of an earlier answer"))?;
+            .map_err(|_| bad("index must be the X-Consul-Index value of an earlier response"))?;
         let until = now + wait;
         Ok((known > 0).then_some(Self { known, until }))
     }

@@ -62,7 +62,9 @@ const TRANSMITS_MAX: usize = 128;
 #[non_exhaustive]
 pub enum MdnsError {
     /// The cluster's name can't be the name of a service.
-    #[error("{0:?} is not a valid DNS service name: use 1 to 57 bytes, and 1 to 63 between dots")]
+    #[error(
+        "{0:?} is not a valid DNS service name: it must be 1 to 57 bytes long, without empty labels"
+    )]
     Name(String),
 }
 
@@ -210,7 +212,7 @@ impl Mdns {
             self.answers += 1;
             return true;
         }
-        warn!("agent.mdns: More than {ANSWERS_PER_SECOND} queries a second; ignoring the others");
+        warn!("agent.mdns: More than {ANSWERS_PER_SECOND} queries per second; ignoring the excess");
         false
     }
 

@@ -72,7 +72,7 @@ pub(crate) fn check_within<T: PartialOrd + Debug>(
         return Ok(());
     }
     let (min, max) = bounds.into_inner();
-    let reason = format!("{value:?} is not within {min:?} and {max:?}");
+    let reason = format!("must be between {min:?} and {max:?}, got {value:?}");
     Err(InvalidField::new(field, reason))
 }
 
@@ -98,9 +98,9 @@ pub(crate) fn check_name(
     bytes_max: usize,
 ) -> Result<(), InvalidField> {
     let reason = match name.len() {
-        0 => "a node needs a name".to_owned(),
-        length if length > bytes_max => format!("{length} bytes are more than {bytes_max}"),
-        _ if name.contains(char::is_control) => "it contains a control character".to_owned(),
+        0 => "must not be empty".to_owned(),
+        length if length > bytes_max => format!("must be at most {bytes_max} bytes, got {length}"),
+        _ if name.contains(char::is_control) => "must not contain control characters".to_owned(),
         _ => return Ok(()),
     };
     Err(InvalidField::new(field, reason))
@@ -110,9 +110,9 @@ pub(crate) fn check_name(
 pub(crate) fn check_address(field: &'static str, addr: SocketAddr) -> Result<(), InvalidField> {
     let ip = addr.ip().to_canonical();
     let reason = if ip.is_unspecified() || ip.is_multicast() {
-        format!("{ip} is not the address of a node")
+        format!("{ip} is not a unicast address")
     } else if addr.port() == 0 {
-        "port 0 cannot be reached; bind first, and give the port that the system chose".to_owned()
+        "port 0 is not reachable; bind first, then pass the assigned port".to_owned()
     } else {
         return Ok(());
     };
@@ -122,7 +122,7 @@ pub(crate) fn check_address(field: &'static str, addr: SocketAddr) -> Result<(),
 /// Checks a key that clients must show.
 pub(crate) fn check_auth_key(field: &'static str, key: Option<&str>) -> Result<(), InvalidField> {
     if key.is_some_and(str::is_empty) {
-        let reason = "an empty key protects nothing; use None for no key";
+        let reason = "must not be empty; use None to disable authentication";
         return Err(InvalidField::new(field, reason));
     }
     Ok(())

@@ -6,7 +6,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
-use crate::util::address::AddrParts;
+use crate::util::address::{AddrError, AddrParts};
 
 /// Identifies a byte stream between this node and another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -145,7 +145,7 @@ pub struct Cidr {
 /// A text is not a network.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{0:?} is not a network; write it as 10.0.0.0/8 or fd00::/8, and a single host as 10.0.0.1/32"
+    "{0:?} is not a CIDR block; expected a network such as 10.0.0.0/8 or fd00::/8, or 10.0.0.1/32 for a single host"
 )]
 pub struct InvalidCidr(String);
 
@@ -197,27 +197,40 @@ pub struct JoinAddress {
     pub port: u16,
 }
 
-/// The text is not an address.
+/// An error from parsing a [`JoinAddress`]. The message starts like Serf's, which clients match.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("Failed to resolve {0}: expected host, host:port, [IPv6]:port or name/host:port")]
-pub struct InvalidAddress(String);
+#[error("Failed to resolve {text}: {reason}")]
+pub struct InvalidAddress {
+    text: String,
+    reason: AddrError,
+}
+
+impl InvalidAddress {
+    /// What is wrong with the address.
+    pub const fn reason(&self) -> &AddrError {
+        &self.reason
+    }
+}
 
 impl JoinAddress {
-    /// Reads an address.
+    /// Parses an address.
     ///
     /// # Errors
-    /// [`InvalidAddress`] if the port is not a number or the host is missing.
+    /// [`InvalidAddress`] if the input is malformed, the host is missing or the port is 0.
     pub fn parse(text: &str, default_port: u16) -> Result<Self, InvalidAddress> {
         let (name, address) = match text.split_once('/') {
-            Some((name, address)) => (Some(name.to_owned()), address),
-            None => (None, text),
+            Some((name, address)) if !text.contains("://") => (Some(name.to_owned()), address),
+            _ => (None, text),
         };
-        match AddrParts::parse(address, default_port) {
+        let reason = match AddrParts::parse(address, default_port) {
             Ok(AddrParts { host, port }) if !host.is_empty() && port != 0 => {
-                Ok(Self { name, host, port })
+                return Ok(Self { name, host, port });
             }
-            _ => Err(InvalidAddress(text.to_owned())),
-        }
+            Ok(_) => AddrError::Incomplete(text.to_owned()),
+            Err(reason) => reason,
+        };
+        let text = text.to_owned();
+        Err(InvalidAddress { text, reason })
     }
 
     /// The IP addresses that are known without a lookup: none if the host is a name, except for `localhost`, which is
@@ -292,7 +305,16 @@ mod tests {
         let ips = |text| JoinAddress::parse(text, 7946).unwrap().ips();
         assert_eq!(ips("localhost"), [ips("127.0.0.1"), ips("::1")].concat());
         assert!(ips("localhost.example").is_empty());
-        for text in ["", ":80", "host:port", "host:70000", "[::1", "host:"] {
+        for text in [
+            "",
+            ":80",
+            "host:port",
+            "host:70000",
+            "[::1",
+            "host:",
+            "http://a",
+            "a,b",
+        ] {
             assert!(JoinAddress::parse(text, 7946).is_err(), "{text}");
         }
     }

@@ -174,7 +174,7 @@ pub enum ClusterError {
     #[error("too many events wait to be sent: try again in a moment")]
     TooManyEvents,
     /// Too many queries of this node have not ended.
-    #[error("{0} queries are not done yet: wait for some of them, or give them a shorter timeout")]
+    #[error("{0} queries are still open; wait for some to complete, or use a shorter timeout")]
     TooManyQueries(usize),
     /// No query with this ID is waiting for an answer.
     #[error("No pending queries matching ID")]
@@ -223,7 +223,7 @@ pub enum ClusterError {
     #[error("timeout waiting for update broadcast")]
     UpdateTimedOut,
     /// The cluster has not reported the end of an operation within this time.
-    #[error("timed out: the operation did not end within {0:?}")]
+    #[error("timed out: the operation did not complete within {0:?}")]
     NotEnded(Duration),
     /// The cluster's protocol version does not support the request.
     #[error("feature not supported at current protocol version")]

@@ -1,22 +1,25 @@
-//! Answers for clients that speak another protocol than the port does: each in its own protocol, and with the right port.
+//! Protocol sniffing for clients that connect to the wrong port, and error responses in the client's own protocol.
 
 use serde::{Deserialize, Serialize};
 
 use crate::util::msgpack::{self, value::Text};
 
-/// What an HTTP client gets on a port that serves something else.
-pub(crate) const NO_HTTP: &str = "HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Type: text/plain\r\nContent-Length: 104\r\n\r\n\
-    This port does not serve HTTP. An agent does so at its http_addr (-http-addr), by default on port 7374.\n";
+/// The response to an HTTP request on a port that does not serve HTTP.
+pub(crate) const NO_HTTP: &str = "HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Type: text/plain\r\nContent-Length: 100\r\n\r\n\
+    This port does not serve HTTP. Use the agent's http_addr (-http-addr), which defaults to port 7374.\n";
 
-/// Whether these bytes begin an HTTP request. No request of Serf's protocols begins like this.
+/// Whether the bytes start an HTTP request. No message in Serf's protocols starts this way.
 pub(crate) fn is_http(bytes: &[u8]) -> bool {
-    const METHODS: [&[u8]; 6] = [
+    const METHODS: [&[u8]; 8] = [
         b"GET /",
         b"PUT /",
         b"HEAD /",
         b"POST /",
+        b"PATCH /",
         b"DELETE /",
         b"OPTIONS ",
+        // The HTTP/2 connection preface.
+        b"PRI * ",
     ];
     METHODS.iter().any(|method| bytes.starts_with(method))
 }

@@ -20,7 +20,7 @@ pub enum Exit {
 #[non_exhaustive]
 pub enum RunError {
     /// The system's poll failed.
-    #[error("can't wait for events: {0}")]
+    #[error("failed to poll for events: {0}")]
     Poll(#[from] io::Error),
     /// The cluster has decided that another node owns this node's name.
     #[error("{0}")]

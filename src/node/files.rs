@@ -131,7 +131,7 @@ impl FileKeeper<Serf> for Files {
             let Some(done) = self.disk.wait(Some(deadline)) else {
                 let seconds = FINISH_TIMEOUT.as_secs();
                 log::error!(
-                    "agent: Files may be out of date: the disk took longer than {seconds} s"
+                    "agent: Disk writes did not complete within {seconds}s; saved files may be out of date"
                 );
                 return;
             };
@@ -165,7 +165,7 @@ impl SnapshotFile {
             Ok(file) => (Some(file.try_clone()?), Some(file)),
             Err(error) if is_refusal(&error) => {
                 log::warn!(
-                    "serf: The snapshot can't be written, so this node may not find its cluster after a restart: {}",
+                    "serf: Failed to write the snapshot; this node may be unable to rejoin after a restart: {}",
                     at(path, &error)
                 );
                 (
@@ -202,12 +202,12 @@ impl SnapshotFile {
     fn current(&self) -> io::Result<&File> {
         let there = fs::metadata(&self.path)?;
         let file = self.file.as_ref();
-        let file = file.ok_or_else(|| io::Error::other("it could not be written"))?;
+        let file = file.ok_or_else(|| io::Error::other("an earlier write failed"))?;
         let open = file.metadata()?;
         if (open.dev(), open.ino()) == (there.dev(), there.ino()) {
             return Ok(file);
         }
-        Err(io::Error::other("another file has taken its place"))
+        Err(io::Error::other("the file was replaced by another process"))
     }
 
     fn replace(&mut self, lines: &[u8]) -> io::Result<()> {
@@ -233,7 +233,7 @@ fn lock(file: File) -> io::Result<File> {
     match file.try_lock() {
         Err(TryLockError::WouldBlock) => Err(io::Error::new(
             ErrorKind::AlreadyExists,
-            "another agent uses it; each needs a file of its own",
+            "in use by another agent; each agent needs its own file",
         )),
         // Some network file systems have no locks.
         Ok(()) | Err(TryLockError::Error(_)) => Ok(file),

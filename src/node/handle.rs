@@ -30,13 +30,13 @@ type Job<C> = Box<dyn FnOnce(&mut C, Instant) + Send>;
 #[non_exhaustive]
 pub enum HandleError {
     /// Too many jobs wait already.
-    #[error("the node's queue is full: {JOBS_MAX} jobs wait for its loop; try again later")]
+    #[error("the node's queue is full: {JOBS_MAX} jobs are pending; try again later")]
     Full,
     /// The loop has ended.
     #[error("the node has stopped")]
     Stopped,
     /// The job has not run within the time limit.
-    #[error("the node did not answer in time")]
+    #[error("the node did not respond in time")]
     TimedOut,
     /// The job panicked. The node goes on, unless the program was built with `panic = "abort"`.
     #[error("the job panicked")]

@@ -444,7 +444,7 @@ impl<C: Cluster> Node<C> {
             return false;
         }
         let rpc = self.rpc_address.as_ref().map(ToString::to_string);
-        let rpc = rpc.unwrap_or_else(|| "rpc_addr, which is off".to_owned());
+        let rpc = rpc.unwrap_or_else(|| "rpc_addr, which is disabled".to_owned());
         let Some(answer) = no_rpc(bytes, here, &rpc) else {
             return false;
         };

@@ -87,10 +87,10 @@ pub enum ServerError {
     #[error(transparent)]
     Config(#[from] InvalidField),
     /// The system can't provide the event loop.
-    #[error("can't set up the event loop: {0}")]
+    #[error("failed to set up the event loop: {0}")]
     Loop(#[from] io::Error),
     /// The gossip port can't be opened.
-    #[error("can't gossip at {addr}: {source}")]
+    #[error("cannot listen for gossip on {addr}: {source}")]
     Gossip {
         /// The configured address.
         addr: SocketAddr,
@@ -191,15 +191,8 @@ impl Server<Serf> {
             config.advertise.set_ip(own);
         }
         for seed in &config.gossip.seeds {
-            let address = JoinAddress::parse(seed, config.advertise.port())
-                .map_err(|error| InvalidField::new("seeds", error.to_string()))?;
-            if address
-                .host
-                .contains(|char: char| char.is_whitespace() || char.is_control())
-            {
-                let reason = format!("{seed:?} contains a space or a control character");
-                return Err(InvalidField::new("seeds", reason).into());
-            }
+            JoinAddress::parse(seed, config.advertise.port())
+                .map_err(|error| InvalidField::new("seeds", error.reason().to_string()))?;
         }
         Self::at_port(port, config, AfterLeave::StayAway, rpc, Arc::default())
     }
@@ -219,7 +212,9 @@ impl Server<Serf> {
         if !cfg!(unix)
             && let Some(field) = config.file_field()
         {
-            return Err(InvalidField::new(field, "nodes keep no files on this system").into());
+            return Err(
+                InvalidField::new(field, "files are not supported on this platform").into(),
+            );
         }
         #[cfg(unix)]
         config
@@ -558,7 +553,7 @@ pub(crate) fn exposure(service: Service, local: &RpcAddr, has_auth_key: bool) ->
         _ if local.is_local() => return None,
         Service::Dns => {
             return Some(format!(
-                "DNS listens on {local}: anyone who can connect can read the names, addresses and tags of all members"
+                "DNS is listening on {local}; anyone who can connect can read the names, addresses and tags of all members"
             ));
         }
         Service::Rpc => "RPC",
@@ -567,7 +562,7 @@ pub(crate) fn exposure(service: Service, local: &RpcAddr, has_auth_key: bool) ->
     };
     (!has_auth_key).then(|| {
         format!(
-            "{name} listens on {local}, which others can reach, without an auth key: set rpc_auth"
+            "{name} is listening on {local} without an auth token and is reachable from other hosts; set rpc_auth"
         )
     })
 }

@@ -153,7 +153,7 @@ pub(crate) fn cause_for_both(addr: SocketAddr, error: &io::Error) -> String {
 
 /// Why the server can't listen.
 #[derive(Debug, thiserror::Error)]
-#[error("can't listen on {address}: {}", cause_at(address, source))]
+#[error("cannot listen on {address}: {}", cause_at(address, source))]
 pub struct ListenError {
     address: RpcAddr,
     source: io::Error,
@@ -181,14 +181,14 @@ pub(crate) fn cause(port: u16, error: &io::Error) -> String {
 fn cause_for(port: u16, taken: &str, error: &io::Error) -> String {
     let more = match error.raw_os_error().map(Errno::from_raw_os_error) {
         Some(Errno::ADDRINUSE) => {
-            format!("another agent or program has that {taken} (`ss -lntup` shows which)")
+            format!("another process is using that {taken} (find it with `ss -lntup`)")
         }
         Some(Errno::ACCESS) if port < PRIVILEGED_BELOW => {
-            "ports below 1024 need root, or the capability CAP_NET_BIND_SERVICE".to_owned()
+            "ports below 1024 require root or the CAP_NET_BIND_SERVICE capability".to_owned()
         }
         #[cfg(feature = "agent")]
-        Some(Errno::ADDRNOTAVAIL) => format!("this machine has {}", local_addresses()),
-        Some(Errno::AFNOSUPPORT) => "this system has no such version of IP".to_owned(),
+        Some(Errno::ADDRNOTAVAIL) => format!("this host has {}", local_addresses()),
+        Some(Errno::AFNOSUPPORT) => "this system does not support that IP version".to_owned(),
         _ => return words(error),
     };
     format!("{}: {more}", words(error))
@@ -208,7 +208,7 @@ pub(crate) fn words(error: &io::Error) -> String {
 pub(crate) fn local_addresses() -> String {
     let all = match if_addrs::get_if_addrs() {
         Ok(all) => all,
-        Err(error) => return format!("addresses that can't be listed ({error})"),
+        Err(error) => return format!("addresses that cannot be listed ({error})"),
     };
     let named =
         |interface: &if_addrs::Interface| format!("{} on {}", interface.ip(), interface.name);
@@ -275,17 +275,17 @@ mod tests {
         let said = |port, errno: Errno| cause(port, &errno.into());
         let taken = said(7946, Errno::ADDRINUSE);
         assert!(
-            taken.starts_with("address already in use: another agent"),
+            taken.starts_with("address already in use: another process"),
             "{taken}"
         );
         assert!(said(80, Errno::ACCESS).contains("root"));
         assert_eq!(said(7946, Errno::ACCESS), "permission denied");
         let missing = said(7946, Errno::ADDRNOTAVAIL);
         assert!(
-            missing.contains("this machine has 127.0.0.1 on lo"),
+            missing.contains("this host has 127.0.0.1 on lo"),
             "{missing}"
         );
-        assert!(said(1, Errno::AFNOSUPPORT).ends_with("version of IP"));
+        assert!(said(1, Errno::AFNOSUPPORT).ends_with("IP version"));
         assert_eq!(said(1, Errno::NOMEM), "cannot allocate memory");
     }
 }

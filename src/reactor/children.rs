@@ -170,7 +170,7 @@ impl Children {
     }
 
     fn fail(&mut self, number: u64, error: &io::Error) {
-        let failed = ChildEvent::Exited(Err(format!("it can't be started: {error}")));
+        let failed = ChildEvent::Exited(Err(format!("failed to start: {error}")));
         let events = [failed, ChildEvent::Closed];
         self.events.extend(events.map(|event| (number, event)));
     }
@@ -240,7 +240,7 @@ impl Children {
             }
         }
         if let Err(error) = registered {
-            log::error!("agent: can't watch a child's pipes: {error}");
+            log::error!("agent: Failed to watch the pipes of an event handler: {error}");
         }
         place.insert(Running {
             number: spec.number,
@@ -409,7 +409,7 @@ impl Children {
         let child = self.running.remove(slot);
         if self.readers.is_empty() {
             log::warn!(
-                "agent: Jobs that event handlers left in the background hold too many outputs open: starting 'cat' to drain each extra one"
+                "agent: Too many background processes of event handlers are holding output pipes open; draining the excess with 'cat'"
             );
         }
         for mut pipe in child.outputs.into_iter().flatten() {
@@ -418,7 +418,7 @@ impl Children {
             match read_elsewhere(pipe) {
                 Ok(reader) => self.readers.push(reader),
                 Err(error) => log::error!(
-                    "agent: can't start 'cat', so a background job may be killed: {error}"
+                    "agent: Failed to start 'cat'; a background process may be killed by SIGPIPE: {error}"
                 ),
             }
         }

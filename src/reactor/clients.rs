@@ -290,7 +290,7 @@ impl ClientSockets {
         id: SessionId,
         error: &std::io::Error,
     ) {
-        debug!(client = id.number(); "agent.ipc: Connection ended: {error}");
+        debug!(client = id.number(); "agent.ipc: Connection closed: {error}");
         self.close(connections, id);
     }
 

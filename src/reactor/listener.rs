@@ -172,7 +172,7 @@ impl Listener {
                         if self.begin_rest(now) {
                             let at = self.local_address();
                             error!(
-                                "agent: Failed to accept a connection at {at}: {error}; new clients wait"
+                                "agent: Failed to accept a connection at {at}: {error}; will retry"
                             );
                         }
                         return None;
@@ -201,7 +201,10 @@ impl Drop for Listener {
         if let Kind::Unix { path, .. } = &self.kind
             && let Err(error) = std::fs::remove_file(path)
         {
-            warn!("agent.ipc: can't remove socket {}: {error}", path.display());
+            warn!(
+                "agent.ipc: Failed to remove socket {}: {error}",
+                path.display()
+            );
         }
     }
 }

@@ -11,7 +11,7 @@
 
 #[cfg(all(feature = "agent", not(unix)))]
 compile_error!(
-    "the agent needs Unix; elsewhere take the features client, rpc, gossip, serf and reactor, and default-features = false"
+    "the agent requires Unix; on other platforms, set default-features = false and enable client, rpc, gossip, serf and reactor"
 );
 
 pub(crate) mod bind;

@@ -62,7 +62,7 @@ impl MulticastPort {
                 Some(Ok(both)) => ports.extend(both),
                 Some(Err(error)) => {
                     log::warn!(
-                        "agent.mdns: No multicast by {version} on {}: {error}",
+                        "agent.mdns: {version} multicast is unavailable on {}: {error}",
                         interface.name
                     );
                     failed = Some(error);
@@ -127,8 +127,13 @@ impl Port {
     fn ask(&mut self, registry: &Registry, payload: &[u8]) {
         let sent = self.socket.send(registry, self.group, payload);
         match &sent {
-            Ok(()) if !self.works => log::info!("agent.mdns: Can ask {} again", self.group),
-            Err(error) if self.works => log::warn!("agent.mdns: Can't ask {}: {error}", self.group),
+            Ok(()) if !self.works => {
+                log::info!("agent.mdns: Sending queries to {} works again", self.group)
+            }
+            Err(error) if self.works => log::warn!(
+                "agent.mdns: Failed to send a query to {}: {error}",
+                self.group
+            ),
             _ => {}
         }
         self.works = sent.is_ok();

@@ -108,7 +108,9 @@ impl Network {
                     let from = bind::with_zone(from, 0);
                     sink(NetworkEvent::Accepted { stream: id, from });
                 }
-                Err(error) => log::error!("memberlist: can't serve {from}: {error}"),
+                Err(error) => {
+                    log::error!("memberlist: Failed to accept a connection from {from}: {error}")
+                }
             }
         }
     }
@@ -413,7 +415,7 @@ impl GossipPort {
         if process::is_last(&socket) {
             if self.listener.begin_rest(now) {
                 log::error!(
-                    "memberlist: Closing a TCP connection: the last descriptors are for files and handlers"
+                    "memberlist: Closing a TCP connection: the remaining file descriptors are reserved for files and event handlers"
                 );
             }
             return None;

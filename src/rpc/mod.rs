@@ -127,3 +127,4 @@ impl Rpc {
 
 #[cfg(test)]
 mod tests;
+mod wrong_protocol;

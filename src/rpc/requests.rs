@@ -5,8 +5,8 @@ use rmp_serde::decode::Error;
 use serde::Deserialize;
 
 use super::Rpc;
+use super::wrong_protocol::WrongProtocol;
 use crate::cluster::Cluster;
-use crate::model::{NO_HTTP, is_http};
 use crate::sessions::{Expect, QUICK_BYTES_MAX, RequestId, SessionId, Sessions};
 use crate::util::msgpack;
 use crate::wire::rpc::{Command, RequestHeader};
@@ -104,23 +104,25 @@ impl Rpc {
                 })
             }
         };
-        match handled {
-            Ok(()) => {}
-            Err(_) if is_http(input) => {
-                let answer = |out: &mut Vec<u8>| out.extend_from_slice(NO_HTTP.as_bytes());
-                sessions.connections.append(id, answer);
-                Self::refuse(
-                    sessions,
-                    id,
-                    format_args!("got an HTTP request; http_addr is for those"),
-                );
-            }
-            Err(error) => {
-                Self::refuse(
+        if let Err(error) = handled {
+            match WrongProtocol::detect(input).filter(|_| expected == Expect::Header) {
+                Some(protocol) => {
+                    if let Some(response) = protocol.response() {
+                        let write = |out: &mut Vec<u8>| out.extend_from_slice(response.as_bytes());
+                        sessions.connections.append(id, write);
+                    }
+                    // The line starts like Serf's, which log monitors match.
+                    Self::refuse(
+                        sessions,
+                        id,
+                        format_args!("failed to decode request header: {protocol}"),
+                    );
+                }
+                None => Self::refuse(
                     sessions,
                     id,
                     format_args!("failed to decode request {part}: {error}"),
-                );
+                ),
             }
         }
         Some(length)

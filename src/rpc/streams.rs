@@ -199,7 +199,7 @@ impl Rpc {
         }
         match sessions.config.overflow {
             Overflow::Disconnect if lost == count => {
-                warn!(client = id.number(); "agent.ipc: Closing client {peer}: it does not read, and its queue is full");
+                warn!(client = id.number(); "agent.ipc: Closing client {peer}: the client is not reading and its queue is full");
                 sessions.connections.close(id);
             }
             Overflow::Drop => {

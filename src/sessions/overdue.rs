@@ -40,7 +40,7 @@ impl Sessions {
         self.overdue_at = next.map(|next| next.max(now + GRACE));
         let limit = cluster.time_limit().unwrap_or_default();
         let queries = queries.into_iter().map(|(query, _)| {
-            warn!("agent: the cluster has not ended a query whose time is over");
+            warn!("agent: The backend did not complete a query by its deadline");
             Output::QueryDone { query }
         });
         let operations = operations.into_iter().map(|(operation_id, _)| {

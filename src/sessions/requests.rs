@@ -117,10 +117,10 @@ impl Sessions {
         let (peer, failed) = (session.peer, session.failed_auths);
         self.connections.counters.auth_failures += 1;
         if failed >= FAILED_AUTHS_MAX {
-            warn!(client = id.number(); "agent.ipc: Closing client {peer}: {FAILED_AUTHS_MAX} wrong auth keys");
+            warn!(client = id.number(); "agent.ipc: Closing client {peer}: {FAILED_AUTHS_MAX} failed authentication attempts");
             return KeyCheck::TooMany;
         }
-        warn!(client = id.number(); "agent.ipc: Wrong auth key from {peer}");
+        warn!(client = id.number(); "agent.ipc: Invalid auth token from {peer}");
         KeyCheck::Wrong
     }
 

@@ -19,7 +19,7 @@ pub(crate) enum StreamError {
     Exists,
     /// The client's streams would have too many filters in total.
     #[error(
-        "Too many event filters: the limit of {limit} for the streams of a client is reached; stop a stream first"
+        "Too many event filters: the limit of {limit} per client is reached; stop a stream first"
     )]
     TooManyFilters {
         /// Most filters per client.

@@ -1,4 +1,4 @@
-//! Addresses in the forms that users write.
+//! Parses the network addresses that users pass in flags and configuration files.
 
 use std::fmt;
 use std::io;
@@ -26,37 +26,61 @@ pub struct AddrParts {
     pub port: u16,
 }
 
-/// Why a text is not an address.
+/// An error from parsing an address. Each variant holds the rejected input.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AddrError {
-    /// It is empty.
+    /// The input is empty.
     #[error("the address is empty")]
     Empty,
     /// The text after the colon is not a port.
-    #[error("invalid port {port:?} in address {0:?}; ports are 0 to 65535", port = .0.rsplit(':').next().unwrap_or_default())]
+    #[error("invalid port {port:?} in address {0:?}; the port must be a number from 0 to 65535", port = .0.rsplit(':').next().unwrap_or_default())]
     Port(String),
     /// The brackets do not enclose an IPv6 address.
-    #[error("invalid brackets in address {0:?}; write IPv6 as [::1] or [::1]:7946")]
+    #[error("invalid brackets in address {0:?}; IPv6 addresses look like [::1] or [::1]:7946")]
     Brackets(String),
-    /// It has several colons but is not an IPv6 address.
-    #[error("too many colons in address {0:?}; write IPv6 with a port as [::1]:7946")]
+    /// The input has several colons but is not an IPv6 address.
+    #[error("too many colons in address {0:?}; use host:port, or [::1]:7946 for IPv6")]
     Colons(String),
-    /// Nothing follows after `unix:`.
-    #[error("address {0:?} has no path")]
+    /// The path after `unix:` is missing.
+    #[error("address {0:?} has no socket path")]
     NoPath(String),
+    /// The input has a scheme, such as `http://`.
+    #[error("{0:?} is a URL, not an address; use host:port without a scheme or path")]
+    Url(String),
+    /// The input looks like several addresses.
+    #[error("address {0:?} contains a comma or whitespace; specify each address separately")]
+    List(String),
+    /// The host is a number. The C library would read it as a 32-bit IPv4 address, which is rarely intended.
+    #[error("address {0:?} has no host; use host:port, such as 127.0.0.1:{port}", port = .0.rsplit(':').next().unwrap_or_default())]
+    PortOnly(String),
+    /// The input is a file system path without the `unix:` prefix.
+    #[error("{0:?} is a path, not an address; for a Unix socket, use unix:{0}")]
+    Path(String),
+    /// The host contains a character that cannot occur in a hostname.
+    #[error("invalid host in address {0:?}; expected a hostname or an IP address")]
+    Host(String),
+    /// An address to connect to has an empty host or port 0.
+    #[error("address {0:?} is incomplete; expected host, host:port, [IPv6]:port or name/host:port")]
+    Incomplete(String),
 }
 
 impl AddrParts {
-    /// Reads `host`, `host:port`, `:port`, `::1`, `[::1]` or `[::1]:port`.
+    /// Parses `host`, `host:port`, `:port`, `::1`, `[::1]` or `[::1]:port`.
     ///
-    /// A text without brackets and with more than one colon is an IPv6 address as a whole: `::1:7946` has no port.
+    /// Input without brackets and with more than one colon is treated as an IPv6 address: `::1:7946` has no port.
     ///
     /// # Errors
-    /// The text has none of these forms.
+    /// The input does not match any of these forms.
     pub fn parse(text: &str, default_port: u16) -> Result<Self, AddrError> {
         if text.is_empty() {
             return Err(AddrError::Empty);
+        }
+        if text.contains("://") {
+            return Err(AddrError::Url(text.to_owned()));
+        }
+        if text.contains(|char: char| char == ',' || char.is_whitespace()) {
+            return Err(AddrError::List(text.to_owned()));
         }
         let (host, port) = if let Some(rest) = text.strip_prefix('[') {
             let (host, rest) = rest.split_once(']').unwrap_or_default();
@@ -86,6 +110,14 @@ impl AddrParts {
                 .and_then(|port| port.parse().ok())
                 .ok_or_else(|| AddrError::Port(text.to_owned()))?,
         };
+        // `0` is a common shorthand for 0.0.0.0.
+        if host.parse::<u64>().is_ok_and(|number| number != 0) {
+            return Err(AddrError::PortOnly(text.to_owned()));
+        }
+        let is_invalid = |char: char| !char.is_alphanumeric() && !matches!(char, '-' | '_' | '.');
+        if !is_ipv6(host) && host.contains(is_invalid) {
+            return Err(AddrError::Host(text.to_owned()));
+        }
         Ok(Self {
             host: host.to_owned(),
             port,
@@ -105,13 +137,13 @@ impl AddrParts {
         self.ip().is_none() && !is_ipv6(&self.host)
     }
 
-    /// Whether this stands for all addresses of this machine.
+    /// Whether this is the wildcard address.
     pub fn is_wildcard(&self) -> bool {
         self.ip()
             .is_some_and(|ip| ip.to_canonical().is_unspecified())
     }
 
-    /// Whether only programs on this host can connect to it.
+    /// Whether the address is reachable only from this host.
     pub fn is_loopback(&self) -> bool {
         self.ip().map_or_else(
             || self.host.eq_ignore_ascii_case("localhost"),
@@ -128,7 +160,7 @@ impl AddrParts {
     pub fn resolve(&self) -> io::Result<SocketAddr> {
         let found = self.resolve_all()?;
         found.first().copied().ok_or_else(|| {
-            let text = format!("{} has no address", self.host);
+            let text = format!("no addresses found for {}", self.host);
             io::Error::new(io::ErrorKind::NotFound, text)
         })
     }
@@ -171,19 +203,22 @@ pub enum RpcAddr {
 }
 
 impl RpcAddr {
-    /// Reads a host with or without a port, `unix:/path` or `unix:///path`.
+    /// Parses a host with or without a port, `unix:/path` or `unix:///path`.
     ///
     /// # Errors
-    /// The text has none of these forms.
+    /// The input does not match any of these forms.
     pub fn parse(text: &str) -> Result<Self, AddrError> {
         Self::parse_with(text, DEFAULT_RPC_PORT)
     }
 
-    /// Reads an address of a server with another default port.
+    /// Like [`parse`](Self::parse), with a different default port.
     ///
     /// # Errors
-    /// The text has none of these forms.
+    /// The input does not match any of these forms.
     pub fn parse_with(text: &str, default_port: u16) -> Result<Self, AddrError> {
+        if text.starts_with('/') {
+            return Err(AddrError::Path(text.to_owned()));
+        }
         let Some(path) = text.strip_prefix(UNIX_PREFIX) else {
             return AddrParts::parse(text, default_port).map(Self::Tcp);
         };
@@ -194,18 +229,18 @@ impl RpcAddr {
         Ok(Self::Unix(path.into()))
     }
 
-    /// The host and port, for systems where these are all that there is.
+    /// Returns the TCP address, on systems without Unix sockets.
     pub(crate) fn tcp(&self) -> io::Result<&AddrParts> {
         match self {
             Self::Tcp(address) => Ok(address),
             Self::Unix(_) => {
-                let text = "this system has no Unix sockets: use an address of TCP";
+                let text = "Unix sockets are not supported on this system; use a TCP address";
                 Err(io::Error::new(io::ErrorKind::Unsupported, text))
             }
         }
     }
 
-    /// Whether only programs on this host can connect to it.
+    /// Whether the address is reachable only from this host.
     pub fn is_local(&self) -> bool {
         match self {
             Self::Tcp(address) => address.is_loopback(),
@@ -249,7 +284,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_and_ports_are_told_apart() {
+    fn parse_splits_host_and_port() {
         for (text, host, port) in [
             ("0.0.0.0", "0.0.0.0", 7946),
             ("0.0.0.0:1234", "0.0.0.0", 1234),
@@ -277,10 +312,10 @@ mod tests {
     }
 
     #[test]
-    fn addresses_that_are_none_are_refused() {
+    fn malformed_addresses_are_rejected() {
         let parse = |text: &str| AddrParts::parse(text, 1).unwrap_err();
         assert_eq!(parse(""), AddrError::Empty);
-        for text in ["a:65536", "a:-1", "a:+1", "a:http", "[::1]:x", "a: 1"] {
+        for text in ["a:65536", "a:-1", "a:+1", "a:http", "[::1]:x"] {
             assert!(matches!(parse(text), AddrError::Port(_)), "{text:?}");
         }
         for text in [
@@ -301,6 +336,32 @@ mod tests {
         }
         for text in ["::1:22952", "a:b:c", "1.2.3.4:5:6"] {
             assert!(matches!(parse(text), AddrError::Colons(_)), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn common_mistakes_get_specific_errors() {
+        type Variant = fn(String) -> AddrError;
+        let cases: [(Variant, &[&str]); 5] = [
+            (
+                AddrError::Url,
+                &["http://a:7373", "tcp://a", "https://[::1]/ui/"],
+            ),
+            (AddrError::List, &["a,b", "a:1,b:2", "a:1 b:2", "a: 1"]),
+            (AddrError::PortOnly, &["7947", "8080:8080"]),
+            (AddrError::Path, &["/run/serf.sock"]),
+            (
+                AddrError::Host,
+                &["10.0.0.1/24", "$HOST:1", "user@host", "*:1"],
+            ),
+        ];
+        for (variant, texts) in cases {
+            for text in texts {
+                assert_eq!(RpcAddr::parse(text), Err(variant((*text).to_owned())));
+            }
+        }
+        for text in ["0", "0:7373", "127.1", "1a", "my_host", "bücher.example."] {
+            assert!(RpcAddr::parse(text).is_ok(), "{text}");
         }
     }
 

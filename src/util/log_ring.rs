@@ -163,7 +163,7 @@ impl LogRing {
         lines.left_out += u64::from(admitted.is_none());
         Some(match admitted? {
             0 => String::new(),
-            count => format!(" ({count} lines like this were left out)"),
+            count => format!(" ({count} similar lines suppressed)"),
         })
     }
 
@@ -310,7 +310,7 @@ mod tests {
             .map(|text| {
                 let number = text.strip_prefix(" (");
                 let number =
-                    number.and_then(|text| text.strip_suffix(" lines like this were left out)"));
+                    number.and_then(|text| text.strip_suffix(" similar lines suppressed)"));
                 assert_eq!(number.is_none(), text.is_empty());
                 number.map_or(0, |number| number.parse().unwrap())
             })

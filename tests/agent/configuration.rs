@@ -26,7 +26,7 @@ const FLAGS: &[(&str, &str)] = &[
     ("disable-compression", "true"),
     ("discover", "cluster"),
     ("encrypt", "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA="),
-    ("event-handler", "user:deploy=deploy.sh"),
+    ("event-handler", "user:deploy=cat"),
     ("iface", "lo"),
     ("join", "10.0.0.1"),
     ("keyring-file", ""),
@@ -68,7 +68,7 @@ const KEYS: &[(&str, &str)] = &[
         "encrypt_key",
         r#""AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=""#,
     ),
-    ("event_handlers", r#"["deploy.sh", "query:load=uptime"]"#),
+    ("event_handlers", r#"["cat", "query:load=echo 1"]"#),
     ("interface", r#""lo""#),
     ("keyring_file", r#""""#),
     ("leave_on_terminate", "true"),
@@ -197,9 +197,9 @@ fn check(namespace: &Namespace, flags: &[String]) {
     let said = String::from_utf8_lossy(&said);
     // Many test machines have no syslog, and none has the package's folder or the nodes of the examples.
     let missing = [
-        "==> can't reach the system's log",
+        "==> cannot connect to syslog",
         "==> snapshot_path /var/lib/serfling/",
-        "==> start_join: no address answers",
+        "==> start_join: no address is reachable",
     ];
     let faults = said.lines().filter(|line| line.starts_with("==> "));
     let faults: Vec<&str> = faults.collect();
@@ -338,7 +338,7 @@ fn a_collector_that_comes_later_gets_figures() {
     let config = format!("{{\"statsd_addr\": \"localhost:{port}\"}}");
     let agent = Agent::start_with(Kind::Serfling, &[], Some(&config));
     // By now it has noticed that nobody is there.
-    wait_for("a warning", || agent.log().contains("can't be reached"));
+    wait_for("a warning", || agent.log().contains("unreachable"));
     let collector = std::net::UdpSocket::bind(("127.0.0.1", port)).unwrap();
     collector
         .set_read_timeout(Some(crate::common::PATIENCE))

@@ -510,7 +510,7 @@ fn sighup_changes_handlers_and_tags_and_says_what_it_did_not() {
     agent.signal(Signal::HUP);
     wait_for("it is reloaded", || {
         let log = agent.log();
-        log.contains("Reloaded tags") && log.contains("Changes of snapshot_path need a restart")
+        log.contains("Reloaded tags") && log.contains("Changes to snapshot_path require a restart")
     });
     client.user_event("x", b"", false).unwrap();
     wait_for("the other handler runs", || {

@@ -186,7 +186,7 @@ fn a_snapshot_that_can_t_be_written_keeps_no_node_from_its_cluster() {
         assert!(
             agent
                 .log()
-                .contains("[WARN] serf: The snapshot can't be written")
+                .contains("[WARN] serf: Failed to write the snapshot")
         );
         // A file that is not there yet can't be made either.
         let flag = format!("-snapshot={}", folder.path().join("none").display());
@@ -207,7 +207,7 @@ fn two_agents_never_have_one_snapshot() {
     let output = start();
     let said = String::from_utf8_lossy(&output.stdout);
     assert_eq!(output.status.code(), Some(1), "{said}");
-    assert!(said.contains("another agent uses it"), "{said}");
+    assert!(said.contains("in use by another agent"), "{said}");
     one.signal(Signal::KILL);
     one.wait_exit();
     Agent::start(Kind::Serfling, &[&flag]);
@@ -235,7 +235,8 @@ fn the_log_goes_to_no_file_of_the_agent() {
     let file = folder.path().join("file");
     let flag = format!("-snapshot={}", file.display());
     for said in refusals(&[&flag], &file) {
-        let expected = "snapshot_path: standard output is the same file; each needs its own";
+        let expected =
+            "snapshot_path: standard output refers to the same file; use a different path";
         assert!(said.contains(expected), "{said}");
     }
 }
@@ -249,7 +250,7 @@ fn a_check_sees_that_a_disk_is_full() {
         let address = root.path().join("address");
         let flag = format!("-rpc-addr-file={}", address.display());
         for said in refusals(&[&flag], &own.path().join("output")) {
-            assert!(said.contains("can't write the RPC address"), "{said}");
+            assert!(said.contains("cannot write the RPC address"), "{said}");
             assert!(said.contains("No space left on device"), "{said}");
         }
         assert!(!address.exists());

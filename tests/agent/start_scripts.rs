@@ -206,8 +206,8 @@ chmod 755 .
 echo '{{"rpc_auth": "opensesame"}}' > keys.json
 chmod 644 keys.json
 kill -HUP $!
-patiently grep 'secrets.json has changed, but the service gets it only when it restarts' log
-patiently grep 'keys.json; move them to secrets.json' log
+patiently grep 'secrets.json has changed; restart the service to apply the change' log
+patiently grep 'keys.json contains secrets and is world-readable; move them to secrets.json' log
 kill $!
 # A file that somebody with a strict umask has written.
 echo '{{}}' > cluster.json

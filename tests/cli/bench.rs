@@ -282,7 +282,7 @@ fn it_fails_with_a_reason() {
     let nobody = format!("127.0.0.1:{}", free_port());
     let text = failure(&nobody, &["members"]);
     assert!(
-        text.starts_with(&format!("Error: can't connect to the agent at {nobody}: "))
+        text.starts_with(&format!("Error: cannot connect to the agent at {nobody}: "))
             && text.contains("\nHint: no agent listens there"),
         "{text}"
     );
@@ -353,14 +353,14 @@ fn answers_are_checked() {
     for (says, start) in [
         (
             &b"HTTP/1.1 400 Bad Request\r\n\r\n"[..],
-            "Error: the agent sent something else than RPC: ",
+            "Error: invalid RPC response: ",
         ),
         (b"\x82\xa5Error\xa2no\xa3Seq\x00", "Error: no"),
         (b"", "Error: client closed: "),
         // The answer to the handshake, then one without a request.
         (
             b"\x82\xa5Error\xa0\xa3Seq\x00\x82\xa5Error\xa0\xa3Seq\xce\x00\x01\x00\x07",
-            "Error: the agent sent something else than RPC: a response with Seq 65543",
+            "Error: invalid RPC response: a response with Seq 65543",
         ),
     ] {
         let text = failure(&impostor(says), &["-clients=1", "members"]);

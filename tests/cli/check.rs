@@ -152,7 +152,7 @@ const SET_UPS: &[(&[&str], &str, &str)] = &[
     (
         &[],
         "-bind=127.0.0.1 -keyring-file=DIR/missing",
-        "can't read keyring_file",
+        "cannot read keyring_file",
     ),
     (
         &[],
@@ -173,12 +173,12 @@ const SET_UPS: &[(&[&str], &str, &str)] = &[
     (
         &[],
         "-bind=127.0.0.1 -rpc-addr-file=/nonexistent/file",
-        "can't write the RPC address",
+        "cannot write the RPC address",
     ),
     (
         &[],
         "-bind=127.0.0.1 -encrypt=AAAA",
-        "the key must have 16, 24 or 32 bytes, not 3",
+        "the key must be 16, 24 or 32 bytes, got 3; generate one with `serfling keygen`",
     ),
     (
         &[],
@@ -188,90 +188,90 @@ const SET_UPS: &[(&[&str], &str, &str)] = &[
     (
         &[],
         "-bind=127.0.0.1 -encrypt=AAAAAAAFBgcICQoLDA0ODw== -keyring-file=DIR/keys",
-        "encrypt_key is none of the keys in keyring_file",
+        "encrypt_key does not match any key in keyring_file",
     ),
     (
         &[],
         "-bind=127.0.0.1 -snapshot=TAKEN",
-        "another agent uses it",
+        "in use by another agent",
     ),
     (&[], "-bind=127.0.0.1 -config-dir=DIR/conf", ""),
     (&[], "-bind=127.0.0.1 -config-dir=DIR/own", ""),
     (
         &[],
         "-bind=127.0.0.1 -config-file=DIR/no_name.json",
-        "http_allowed_names: an empty name",
+        "http_allowed_names: names must not be empty",
     ),
     (
         &[],
         "-bind=127.0.0.1 -snapshot=DIR/new -tags-file=DIR/new",
-        "tags_file: snapshot_path is the same file",
+        "tags_file: snapshot_path refers to the same file",
     ),
     (
         &[],
         "-bind=127.0.0.1 -snapshot=DIR/new -tags-file=DIR/here/new",
-        "tags_file: snapshot_path is the same file",
+        "tags_file: snapshot_path refers to the same file",
     ),
     (
         &[],
         "-bind=127.0.0.1 -snapshot=DIR/new -rpc-addr=unix:DIR/new",
-        "rpc_addr: snapshot_path is the same file",
+        "rpc_addr: snapshot_path refers to the same file",
     ),
     (
         &[],
         "-bind=127.0.0.1 -encrypt=AAECAwQFBgcICQoLDA0ODw== -snapshot=DIR/new -http-addr=unix:DIR/new.keyring",
-        "http_addr: the keyring of snapshot_path is the same file",
+        "http_addr: the keyring next to snapshot_path refers to the same file",
     ),
     (
         &[],
         "-bind=127.0.0.1 -config-file=DIR/own/agent.json -rpc-addr-file=DIR/here/own/agent.json",
-        "agent.json is the configuration",
+        "agent.json is a configuration file",
     ),
     (
         &[],
         "-bind=127.0.0.1 -rpc-addr-file=DIR/new/",
-        "new/ names a folder; name a file",
+        "new/ is a directory; specify a file",
     ),
     (
         LIMITED,
         "-bind=127.0.0.1",
-        "this process may open 24 files, and an agent needs 32",
+        "the file descriptor limit is 24, but the agent needs at least 32",
     ),
     (
         &[],
         "-bind=127.0.0.1 -config-file=DIR/locked.json -snapshot=DIR/locked.json",
-        "locked.json is the configuration",
+        "locked.json is a configuration file",
     ),
     // Rights.
     (
         ORDINARY,
         "-bind=127.0.0.1 -config-file=DIR/locked.json",
-        "let the agent's user read it",
+        "the agent's user needs read permission",
     ),
     (
         ORDINARY,
         "-bind=127.0.0.1 -keyring-file=DIR/locked_keys",
-        "let the agent's user read and write it",
+        "the agent's user needs read and write permission",
     ),
     (
         ORDINARY,
         "-bind=127.0.0.1 -tags-file=DIR/locked_keys",
-        "can't be read: Permission denied",
+        "cannot be read: Permission denied",
     ),
     (
         ORDINARY,
         "-bind=127.0.0.1 -rpc-addr-file=DIR/locked_folder/address",
-        "can't write the RPC address",
+        "cannot write the RPC address",
     ),
     (
         ORDINARY,
         "-bind=127.0.0.1 -rpc-addr-file=DIR/locked_twin",
-        "can't write the RPC address",
+        "cannot write the RPC address",
     ),
     (
         ORDINARY,
         "-bind=127.0.0.1 -rpc-addr=unix:DIR/locked_folder/rpc",
-        "can't listen on unix:",
+        "cannot listen on unix:",
     ),
     (
         ORDINARY,
@@ -307,71 +307,71 @@ const SET_UPS: &[(&[&str], &str, &str)] = &[
     (
         &[],
         "-bind=10.9.9.9",
-        "cannot assign requested address: this machine has 127.0.0.1 on lo, ",
+        "cannot assign requested address: this host has 127.0.0.1 on lo, ",
     ),
     (
         &[],
         "-bind=nosuch.invalid",
-        "can't look up the bind address",
+        "cannot resolve the bind address",
     ),
-    (&[], "-bind=lo", "lo is an interface: use -iface=lo"),
+    (&[], "-bind=lo", "lo is a network interface; use -iface=lo"),
     (
         &[],
         "-advertise=nosuch.invalid",
-        "can't look up the advertise address",
+        "cannot resolve the advertise address",
     ),
     (
         &[],
         "-advertise=:5",
-        "write an address that other nodes can reach",
+        "the host is missing; specify an address that other nodes can reach",
     ),
     (&[], "-iface=nosuch", "interface nosuch: no such interface"),
     (
         &[],
         "-iface=v0 -bind=10.9.9.9",
-        "interface v0: it has no address 10.9.9.9",
+        "interface v0: does not have the address 10.9.9.9",
     ),
     (&[], "-bind=127.0.0.1 -rpc-addr=10.9.9.9", "10.5.5.5 on v0"),
     (
         &[],
         "-bind=127.0.0.1 -rpc-addr=nosuch.invalid",
-        "can't listen on nosuch.invalid:7373",
+        "cannot listen on nosuch.invalid:7373",
     ),
     (
         &[],
         "-bind=127.0.0.1 -metrics-addr=10.9.9.9",
-        "-metrics-addr: can't listen on 10.9.9.9:9946: cannot assign",
+        "-metrics-addr: cannot listen on 10.9.9.9:9946: cannot assign",
     ),
     // Ports. An agent without RPC uses port 8000 for gossip.
     (
         &[],
         "-bind=127.0.0.1:8000",
-        "can't gossip on 127.0.0.1:8000: address already in use",
+        "cannot listen for gossip on 127.0.0.1:8000: address already in use",
     ),
     (
         &[],
         "-bind=127.0.0.1 -rpc-addr=127.0.0.1:8000",
-        "can't listen on 127.0.0.1:8000: address already in use",
+        "cannot listen on 127.0.0.1:8000: address already in use",
     ),
     (
         &[],
         "-bind=127.0.0.1 -metrics-addr=127.0.0.1:8000",
-        "-metrics-addr: can't listen on 127.0.0.1:8000: address already in use",
+        "-metrics-addr: cannot listen on 127.0.0.1:8000: address already in use",
     ),
     (
         &[],
         "-bind=127.0.0.1 -rpc-addr=127.0.0.1:7946",
-        "can't listen on 127.0.0.1:7946: address already in use",
+        "cannot listen on 127.0.0.1:7946: address already in use",
     ),
     (
         &[],
         "-bind=127.0.0.1 -metrics-addr=127.0.0.1:7373",
-        "-metrics-addr: can't listen on 127.0.0.1:7373: address already in use",
+        "-metrics-addr: cannot listen on 127.0.0.1:7373: address already in use",
     ),
     (
         UNPRIVILEGED,
         "-bind=127.0.0.1:80",
-        "can't gossip on 127.0.0.1:80: permission denied: ports below 1024",
+        "cannot listen for gossip on 127.0.0.1:80: permission denied: ports below 1024",
     ),
     (
         UNPRIVILEGED,
@@ -399,7 +399,7 @@ const SET_UPS: &[(&[&str], &str, &str)] = &[
     (
         &[],
         "-bind=127.0.0.1 -rpc-addr=unix:/proc/rpc",
-        "can't listen on unix:/proc/rpc",
+        "cannot listen on unix:/proc/rpc",
     ),
 ];
 
@@ -423,7 +423,7 @@ const DISCOVERY: &[(&[&str], &str, &str)] = &[
 const DISCOVERY: &[(&[&str], &str, &str)] = &[(
     &[],
     "-bind=127.0.0.1 -discover=x",
-    "this build does not support it",
+    "not supported by this build",
 )];
 
 #[test]
@@ -474,6 +474,8 @@ fn a_file_in_the_folder_that_is_not_read_is_named() {
     write("notes", "");
     write(".agent.json.swp", "");
     write("notify", "#!/bin/sh");
+    let executable = std::os::unix::fs::PermissionsExt::from_mode(0o755);
+    std::fs::set_permissions(path.join("notify"), executable).unwrap();
     write(
         "agent.json",
         &format!(r#"{{"event_handlers": ["{}/notify"]}}"#, path.display()),
@@ -487,11 +489,11 @@ fn a_file_in_the_folder_that_is_not_read_is_named() {
     let mut agent = AgentInside::start(&namespace, Kind::Serfling, &flags);
     assert!(agent.serves());
     // The log comes after the banner.
-    agent.wait_log("conf/secrets is not read");
+    agent.wait_log("conf/secrets is ignored");
     for text in [said, agent.log()] {
         let named: Vec<_> = text
             .lines()
-            .filter(|line| line.contains("is not read"))
+            .filter(|line| line.contains("is ignored"))
             .collect();
         assert_eq!(named.len(), 2, "{text}");
         assert!(named[0].contains("conf/notes") && named[1].contains("conf/secrets "));
@@ -501,25 +503,25 @@ fn a_file_in_the_folder_that_is_not_read_is_named() {
 
 /// A script that makes files in a folder, and a part of the only warning of a check; empty if there is none. `key FILE` writes a key.
 const FOLDERS: &[(&str, &str)] = &[
-    ("key .secrets", "/.secrets is not read"),
-    ("key .gitkey", "/.gitkey is not read"),
-    ("key ..keys", "/..keys is not read"),
-    ("snapshot; key snapshot.key", "/snapshot.key is not read"),
+    ("key .secrets", "/.secrets is ignored"),
+    ("key .gitkey", "/.gitkey is ignored"),
+    ("key ..keys", "/..keys is ignored"),
+    ("snapshot; key snapshot.key", "/snapshot.key is ignored"),
     ("snapshot; touch snapshot snapshot.compact", ""),
     (
         "mkdir conf.d; key conf.d/k.json",
-        "/conf.d/k.json is not read, as it is in a subfolder",
+        "/conf.d/k.json is ignored because it is in a subdirectory",
     ),
-    ("mkdir private; key private/k", "/private/k is not read"),
+    ("mkdir private; key private/k", "/private/k is ignored"),
     (
         "key keys.conf; handler keys-changed.sh",
-        "/keys.conf is not read",
+        "/keys.conf is ignored",
     ),
-    ("key keys; handler keys.sh", "/keys is not read"),
+    ("key keys; handler keys.sh", "/keys is ignored"),
     ("mkdir bin; handler bin/a; touch bin/b", ""),
     (
         "mkdir bin; handler bin/a; key bin/k.json",
-        "/bin/k.json is not read",
+        "/bin/k.json is ignored",
     ),
     (
         "mkdir empty .git; touch .keep .git/config; key .a.json.swp",
@@ -533,22 +535,22 @@ const FOLDERS: &[(&str, &str)] = &[
     ("mkdir real; key real/k.json; ln -s real/k.json .", ""),
     (
         r#"key k.json; sed -i 's/}/, "encrypt_key": ""}/' k.json"#,
-        r#"only the last "encrypt_key" counts"#,
+        r#""encrypt_key" is set more than once"#,
     ),
     ("key k.json; key k.old.json", ""),
     (
         "key k.json; sed s/AAEC/BBBB/ k.json >k.old.json",
-        "k.old.json: its encrypt_key replaces another one",
+        "k.old.json: encrypt_key overrides a different value",
     ),
     // The keyring that an earlier start has left.
     (
         "snapshot; ring AAAA",
-        "gossip is not encrypted, as the keys in",
+        "gossip is not encrypted: the keys in",
     ),
     ("snapshot; ring AAEC; key k.json", ""),
     (
         "snapshot; ring AAAA; key k.json",
-        "encrypt_key is new, and replaces the keys in",
+        "encrypt_key has changed and replaces the keys in",
     ),
 ];
 
@@ -556,7 +558,7 @@ const FOLDERS: &[(&str, &str)] = &[
 const WRITERS: &str = r#"
 umask 077
 key() { echo '{"encrypt_key": "AAECAwQFBgcICQoLDA0ODw=="}' >$1; }
-handler() { touch $1; echo "{\"event_handlers\": [\"user:x=$PWD/$1 now\"]}" >handler.json; }
+handler() { touch $1; chmod +x $1; echo "{\"event_handlers\": [\"user:x=$PWD/$1 now\"]}" >handler.json; }
 snapshot() { echo "{\"snapshot_path\": \"$PWD/snapshot\"}" >agent.json; }
 ring() { echo "{\"begun_with\": \"\", \"keys\": [\"$1AwQFBgcICQoLDA0ODw==\"]}" >snapshot.keyring; }
 "#;
@@ -616,15 +618,15 @@ fn a_check_lists_everything_and_says_what_may_change() {
         ],
     );
     assert!(!valid);
-    const MAY_CHANGE: &str = "    (this may change until the start)";
+    const MAY_CHANGE: &str = "    (this depends on the current state of the host)";
     for (text, may_change) in [
         ("-retry-interval: invalid duration", false),
         ("Invalid tag: 'role'", false),
         ("did you mean \"log_level\"", false),
-        ("can't gossip on 10.9.9.9:7946", true),
-        ("can't listen on 10.9.9.8:7373", true),
-        ("-metrics-addr: can't listen on 10.9.9.7:9946", true),
-        ("can't write the RPC address", true),
+        ("cannot listen for gossip on 10.9.9.9:7946", true),
+        ("cannot listen on 10.9.9.8:7373", true),
+        ("-metrics-addr: cannot listen on 10.9.9.7:9946", true),
+        ("cannot write the RPC address", true),
         ("snapshot_path /nonexistent/snapshot", true),
         ("key size must be", false),
         ("limit of 512 bytes", false),
@@ -642,7 +644,7 @@ fn a_check_lists_everything_and_says_what_may_change() {
         &["-bind=127.0.0.1", "-tags-file=/nonexistent/tags"],
     );
     assert!(
-        valid && said.contains("warning: tags_file: changed tags can't be kept"),
+        valid && said.contains("warning: tags_file: changed tags cannot be saved"),
         "{said}"
     );
 }
@@ -650,17 +652,13 @@ fn a_check_lists_everything_and_says_what_may_change() {
 #[test]
 fn a_check_gives_the_warnings_of_a_start() {
     let namespace = Namespace::new();
-    let flags = ["-bind=127.0.0.1", "-rpc-addr=0.0.0.0", "-retry-join=a:b:c"];
+    let flags = ["-bind=127.0.0.1", "-rpc-addr=0.0.0.0"];
     let (valid, said) = check(&namespace, &[], &flags);
     let mut agent = AgentInside::start(&namespace, Kind::Serfling, &flags);
     assert!(valid && agent.serves(), "{said}");
-    for warning in [
-        "RPC listens on 0.0.0.0:7373, which others can reach, without an auth key",
-        "retry_join: \"a:b:c\" is not host, host:port, ",
-    ] {
-        assert!(said.contains(&format!("warning: {warning}")), "{said}");
-        agent.wait_log(warning);
-    }
+    let warning = "RPC is listening on 0.0.0.0:7373 without an auth token";
+    assert!(said.contains(&format!("warning: {warning}")), "{said}");
+    agent.wait_log(warning);
     // An agent that gives up has started before.
     let flags = [
         "-bind=127.0.0.1:8000",
@@ -669,7 +667,66 @@ fn a_check_gives_the_warnings_of_a_start() {
         "-retry-max=3",
     ];
     let (valid, said) = check(&namespace, &[], &flags);
-    assert!(valid && said.contains("retry_join: no address answers"));
+    assert!(valid && said.contains("retry_join: no address is reachable"));
+}
+
+/// Serf starts with these options, so the agent does too.
+#[test]
+fn check_rejects_unusable_options_that_startup_tolerates() {
+    let (namespace, folder) = (Namespace::new(), files());
+    let directory = folder.path().to_str().unwrap();
+    for (flag, error) in [
+        (
+            "-retry-join=http://a:7946",
+            "retry_join: \"http://a:7946\" is a URL",
+        ),
+        ("-retry-join=a,b", "specify each address separately"),
+        ("-retry-join=a:b:c", "too many colons"),
+        ("-retry-join=7946", "has no host"),
+        (
+            "-event-handler=user=DIR/missing -v",
+            "missing: no such file or directory",
+        ),
+        ("-event-handler=DIR/keys", "keys: permission denied"),
+        ("-event-handler=DIR/folder", "folder: is a directory"),
+        (
+            "-event-handler=no-such-command",
+            "cannot run no-such-command: command not found",
+        ),
+    ] {
+        let flags = ["-bind=127.0.0.1", &flag.replace("DIR", directory)];
+        let (valid, said) = check(&namespace, &[], &flags);
+        assert!(!valid && said.contains(error), "{flag}: {said}");
+        let mut agent = AgentInside::start(&namespace, Kind::Serfling, &flags);
+        assert!(agent.serves(), "{flag}: {}", agent.log());
+        if flag.starts_with("-retry-join") {
+            agent.wait_log(error);
+        }
+    }
+}
+
+#[test]
+fn check_accepts_handlers_that_use_shell_syntax() {
+    let namespace = Namespace::new();
+    let handlers = [
+        "/bin/sh -c true",
+        "cat; exit 1",
+        "cd /tmp && ./missing",
+        "if true; then :; fi",
+        "NAME=value env",
+        "$HOME/missing",
+        "'quoted name'",
+        "2>/dev/null cat",
+        "f () { :; }; f",
+    ];
+    let flags = handlers.map(|handler| format!("-event-handler=user={handler}"));
+    let flags = flags.each_ref().map(String::as_str);
+    let (valid, said) = check(
+        &namespace,
+        &[],
+        &[&["-bind=127.0.0.1"], &flags[..]].concat(),
+    );
+    assert!(valid, "{said}");
 }
 
 #[test]

@@ -38,27 +38,27 @@ fn a_wrong_argument_is_named_in_the_last_line_and_nothing_is_asked() {
         ),
         (
             &["members", "-name"],
-            "flag needs an argument: write -name=REGEXP",
+            "flag needs an argument: use -name=REGEXP",
         ),
         (
             &["members", "-format=xml"],
-            "Encoding error: Invalid output format \"xml\": write -format=text or -format=json",
+            "Encoding error: Invalid output format \"xml\": use -format=text or -format=json",
         ),
         (
             &["members", "-tag", "x"],
-            "Error: Invalid tag: 'x': write KEY=VALUE",
+            "Error: Invalid tag: 'x': expected KEY=VALUE",
         ),
         (
             &["info", "-format="],
-            "Encoding error: Invalid output format \"\": write -format=text or -format=json",
+            "Encoding error: Invalid output format \"\": use -format=text or -format=json",
         ),
         (
             &["query", "-format=xml", "a"],
-            "Invalid format: xml: write -format=text or -format=json",
+            "Invalid format: xml: use -format=text or -format=json",
         ),
         (
             &["query", "-timeout=5", "a"],
-            "invalid value for flag -timeout: invalid duration \"5\"; write it as 500ms, 30s or 1h30m",
+            "invalid value for flag -timeout: invalid duration \"5\"; use a number with a unit, such as 500ms, 30s or 1h30m",
         ),
         (
             &["query", "-relay-factor=256", "a"],
@@ -66,7 +66,7 @@ fn a_wrong_argument_is_named_in_the_last_line_and_nothing_is_asked() {
         ),
         (
             &["tags", "-set", "x"],
-            "Error: Invalid tag: 'x': write KEY=VALUE",
+            "Error: Invalid tag: 'x': expected KEY=VALUE",
         ),
         (
             &["tags"],
@@ -74,7 +74,7 @@ fn a_wrong_argument_is_named_in_the_last_line_and_nothing_is_asked() {
         ),
         (
             &["keys", "-list=perhaps"],
-            "invalid boolean value \"perhaps\" for -list: write -list=true or -list=false",
+            "invalid boolean value \"perhaps\" for -list: use -list=true or -list=false",
         ),
         (&["event"], "An event name must be specified."),
         (&["join"], "At least one address to join must be specified."),
@@ -96,11 +96,20 @@ fn a_wrong_argument_is_named_in_the_last_line_and_nothing_is_asked() {
         ),
         (
             &["nothing-like-it"],
-            "Unknown command: nothing-like-it; `serfling help` lists the commands",
+            "Unknown command: nothing-like-it; run `serfling help` for a list of commands",
         ),
         (
             &["members", "-rpc-addr="],
-            "Error connecting to Serf agent: the address is empty; write host:port, as 127.0.0.1:7373, or unix:/path",
+            "Error connecting to Serf agent: invalid -rpc-addr or SERF_RPC_ADDR: the address is empty",
+        ),
+        (
+            &["members", "-rpc-addr=http://a:7373"],
+            "Error connecting to Serf agent: invalid -rpc-addr or SERF_RPC_ADDR: \"http://a:7373\" is a URL, not an address; \
+             use host:port without a scheme or path",
+        ),
+        (
+            &["agent", "-bind-addr=x"],
+            "flag provided but not defined: -bind-addr; did you mean -bind?",
         ),
     ] {
         let said = complaint(1, line);
@@ -127,7 +136,7 @@ fn a_value_after_a_switch_is_not_taken_for_anything_else() {
     ] {
         let said = complaint(agent.rpc_port, line);
         let flag = line[1].trim_start_matches('-');
-        let right = format!("write -{flag}={}", line[2].to_lowercase());
+        let right = format!("use -{flag}={}", line[2].to_lowercase());
         assert!(said.last().unwrap().contains(&right), "{line:?}: {said:?}");
     }
     let sent = run(
@@ -202,8 +211,7 @@ fn said(output: &Output) -> String {
 
 #[test]
 fn an_agent_names_the_arguments_that_it_ignores() {
-    let warning =
-        "`agent` takes no arguments; ignored \"\" \"-node=other\" \"/dev/null\"; flags go first";
+    let warning = "`agent` takes no arguments; ignored \"\" \"-node=other\" \"/dev/null\"; flags must come before arguments";
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name);
     let file = |name: &str| std::fs::File::create(path(name)).unwrap();
@@ -239,7 +247,7 @@ fn a_flag_behind_an_argument_is_warned_of() {
         &["event", "deploy", "-coalesce=false"],
     );
     assert_eq!(output.status.code(), Some(0));
-    let warning = "Warning: \"-coalesce=false\" stands after the first argument, so it counts as an argument: flags go first\n";
+    let warning = "Warning: \"-coalesce=false\" is treated as an argument, because flags must come before arguments\n";
     assert_eq!(String::from_utf8_lossy(&output.stderr), warning);
 }
 
@@ -249,20 +257,20 @@ fn what_cannot_be_meant_is_refused_or_said() {
     for (line, last) in [
         (
             &["leave", "n6"][..],
-            "`leave` takes no argument like \"n6\": it stops the agent that you are connected to. To remove a failed member, use `serfling force-leave \
+            "`leave` does not accept the argument \"n6\": it stops the agent that you are connected to. To remove a failed member, use `serfling force-leave \
              NODE`",
         ),
         (
             &["tags", "-set=a=b", "c=d"],
-            "`tags` takes no argument like \"c=d\": use -set=KEY=VALUE for each tag",
+            "`tags` does not accept the argument \"c=d\": use -set=KEY=VALUE for each tag",
         ),
         (
             &["keys", "-install=AAAAAAAAAAAAAAAAAAAAAA==", "AAAA"],
-            "`keys` takes no argument like \"AAAA\": pass each key with a flag, as in -install=KEY",
+            "`keys` does not accept the argument \"AAAA\": pass each key with a flag, as in -install=KEY",
         ),
         (
             &["members", "web", "-wait=3"],
-            "`members` takes no argument like \"-wait=3\": flags go first",
+            "`members` does not accept the argument \"-wait=3\": flags must come before arguments",
         ),
     ] {
         let said = complaint(agent.rpc_port, line);
@@ -279,7 +287,7 @@ fn what_cannot_be_meant_is_refused_or_said() {
         (
             &["members", "-status=down"],
             "\n",
-            "no member has the status \"down\"; there are alive, leaving, left, failed",
+            "no member has the status \"down\"; valid statuses are alive, leaving, left, failed",
         ),
         (&["members", "-name=x", ""], "\n", "ignored \"\""),
     ] {
@@ -301,11 +309,11 @@ fn what_cannot_be_meant_is_refused_or_said() {
         ),
         (
             &["force-leave", "n2"],
-            "Error force leaving: \"n2\" is alive, so it stays a member",
+            "Error force leaving: \"n2\" is alive and remains a member",
         ),
         (
             &["force-leave", "n1"],
-            "Error force leaving: \"n1\" is the agent's own node",
+            "Error force leaving: \"n1\" is the local node",
         ),
         (
             &["status"],
@@ -391,11 +399,11 @@ fn the_taken_half_of_a_gossip_port_is_named() {
     };
     let packets = std::net::UdpSocket::bind(&address).unwrap();
     let told = start();
-    assert!(told.contains("has that UDP port"), "{told}");
+    assert!(told.contains("is using that UDP port"), "{told}");
     drop(packets);
     let _streams = std::net::TcpListener::bind(&address).unwrap();
     let told = start();
-    assert!(told.contains("has that TCP port"), "{told}");
+    assert!(told.contains("is using that TCP port"), "{told}");
 }
 
 #[test]
@@ -416,14 +424,51 @@ fn who_speaks_http_to_another_port_is_told_where_it_is() {
             head.starts_with("HTTP/1.1 400 ") && body.ends_with("port 7374.\n"),
             "{answer}"
         );
-        wait_for("the log says so", || {
-            agent
-                .log()
-                .matches("got an HTTP request; http_addr is for those")
-                .count()
-                >= 1
-        });
     }
+}
+
+#[test]
+fn other_protocols_on_the_rpc_port_are_identified() {
+    let agent = Agent::start(Kind::Serfling, &[]);
+    for (request, logged, response) in [
+        (
+            &b"PATCH / HTTP/1.1\r\n\r\n"[..],
+            "an HTTP request",
+            "HTTP/1.1 400 ",
+        ),
+        (
+            br#"{"Command":"handshake"}"#,
+            "JSON",
+            r#"{"Error":"This port speaks MessagePack"#,
+        ),
+        (b"\x16\x03\x01\x02\x00\x01", "a TLS handshake", ""),
+        (b"members\n", "plain text", ""),
+    ] {
+        let mut stream = std::net::TcpStream::connect(("127.0.0.1", agent.rpc_port)).unwrap();
+        stream.write_all(request).unwrap();
+        let mut received = String::new();
+        let _ = stream.read_to_string(&mut received);
+        assert!(received.starts_with(response), "{logged}: {received}");
+        assert_eq!(received.is_empty(), response.is_empty(), "{received}");
+        let line = format!("received {logged} on the RPC port");
+        wait_for(&line, || agent.log().contains(&line));
+    }
+    let other = Agent::start(Kind::Serfling, &["-node=n2"]);
+    let address = format!("127.0.0.1:{}", agent.rpc_port);
+    run(Kind::Serfling, other.rpc_port, &["join", &address]);
+    let line = "received gossip on the RPC port";
+    wait_for(line, || agent.log().contains(line));
+}
+
+#[test]
+fn banner_shows_the_version_after_the_lines_that_serf_prints() {
+    let agent = Agent::start(Kind::Serfling, &[]);
+    let end = format!(
+        "Enabled: true\n{:>31}: serfling {}\n",
+        "Version",
+        env!("CARGO_PKG_VERSION")
+    );
+    wait_for("the banner", || agent.log().contains(&end));
 }
 
 #[test]
@@ -477,7 +522,7 @@ fn an_rpc_port_in_use_is_explained() {
         "{said}"
     );
     assert!(
-        hint.starts_with("Hint: an agent may already run (try `serfling info`)"),
+        hint.starts_with("Hint: an agent may already be running (try `serfling info`)"),
         "{said}"
     );
     assert!(hint.contains("-rpc-addr"), "{said}");

@@ -392,15 +392,16 @@ fn keys_are_rotated_in_a_cluster_of_both_kinds() {
         "{listed}"
     );
     assert!(
-        said.contains("1 of 3 members keep no keyring file") && said.contains("-encrypt key: n2\n"),
+        said.contains("1 of 3 members have no keyring file")
+            && said.contains("-encrypt key after a restart: n2\n"),
         "{said}"
     );
-    assert!(said.contains("1 members can't tell"), "{said}");
+    assert!(said.contains("1 members do not report"), "{said}");
     let ((told, status), said) = keys("-rotate");
     assert_eq!(status, Some(0), "{told}{said}");
     assert!(
-        told.contains("Now put the new key into the configuration of n2. Until then")
-            && told.contains("on 1 other members if they have no keyring file"),
+        told.contains("Update encrypt_key on n2; otherwise")
+            && told.contains("1 other members do not report whether"),
         "{told}"
     );
     let new = told
@@ -447,7 +448,7 @@ fn a_node_that_restarts_after_a_rotation_is_in_its_cluster() {
     let rotated = run(Kind::Serfling, first.rpc_port, &["keys", "-rotate"]);
     let said = String::from_utf8_lossy(&rotated.stdout);
     assert!(
-        rotated.status.success() && !said.contains("Now put"),
+        rotated.status.success() && !said.contains("Update encrypt_key"),
         "{rotated:?}"
     );
     drop(second);
@@ -470,7 +471,10 @@ fn a_node_that_restarts_after_a_rotation_is_in_its_cluster() {
     stop(last, &first);
     let rotated = rotate();
     let said = String::from_utf8_lossy(&rotated.stderr);
-    assert!(said.contains("as encrypt_key to come back: n2\n"), "{said}");
+    assert!(
+        said.contains("as their encrypt_key to rejoin: n2\n"),
+        "{said}"
+    );
 }
 
 /// Has an agent leave and end, and waits until another one has noticed.
@@ -490,8 +494,8 @@ fn wait_for_status(agent: &Agent, status: &str) {
 fn waiting_for_members_says_if_the_filters_are_the_cause() {
     let agent = Agent::start(Kind::Serfling, &[]);
     for (count, advice) in [
-        ("-wait=1", "don't match the filters"),
-        ("-wait=2", "why this node is alone"),
+        ("-wait=1", "do not match the filters"),
+        ("-wait=2", "why this node has no peers"),
     ] {
         let line = ["members", "-tag=role=db", count, "-timeout=1ms"];
         let said = run(Kind::Serfling, agent.rpc_port, &line).stderr;

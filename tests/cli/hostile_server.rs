@@ -51,9 +51,7 @@ fn answers_that_would_fill_the_memory_are_refused() {
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     assert!(
-        said.starts_with(
-            "Error retrieving members: the agent sent something else than RPC: missing field"
-        ),
+        said.starts_with("Error retrieving members: invalid RPC response: missing field"),
         "{said}"
     );
 }
@@ -68,7 +66,7 @@ fn announced_huge_answers_are_refused() {
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     assert!(
-        said.contains("a MsgPack object of more than 67108864 bytes"),
+        said.contains("MessagePack object exceeds the limit of 67108864 bytes"),
         "{said}"
     );
 }
@@ -271,8 +269,11 @@ fn nothing_that_a_server_says_acts_on_the_terminal() {
             &["rtt", EVIL, "n1"],
             &[&format!("Estimated {SHOWN} <-> n1 rtt: ")],
         ),
-        (&["rtt", "n1"], &["it does not tell its name"]),
-        (&["why", EVIL], &["Error: no member remembers "]),
+        (
+            &["rtt", "n1"],
+            &["the response does not include the node name"],
+        ),
+        (&["why", EVIL], &["Error: no member has any record of "]),
         (&["why"], &["No member has failed."]),
         (
             &["event", EVIL],

@@ -44,7 +44,7 @@ fn progress_is_for_people_alone() {
         ),
         (
             &["reachability"],
-            "0 of 2 live members have answered… 0 s",
+            "0 of 2 live members have responded… 0 s",
             "Total members: 2, live members: 2\nStarting reachability test...\nSuccessfully contacted all live nodes\n",
         ),
     ] {

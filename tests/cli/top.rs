@@ -23,7 +23,12 @@ fn members_and_events_appear_as_they_come() {
     for kind in Kind::BOTH {
         let agent = Agent::start(kind, &[]);
         let mut top = Terminal::run(&["top"], agent.rpc_port);
-        top.wait_text(&["n1 at 127.0.0.1:", "health 0", "Members 1-1 of 1", "here"]);
+        top.wait_text(&[
+            "n1 at 127.0.0.1:",
+            "health score 0",
+            "Members 1-1 of 1",
+            "    local",
+        ]);
         let told = if kind == Kind::Serfling {
             "dropped: clients 0"
         } else {
@@ -54,14 +59,14 @@ fn an_agent_that_goes_and_comes_back_is_found_again() {
     for kind in Kind::BOTH {
         let mut agent = Agent::start(kind, &[]);
         let mut top = Terminal::run(&["top"], agent.rpc_port);
-        top.wait_text(&["Members 1-1 of 1", "here"]);
+        top.wait_text(&["Members 1-1 of 1", "    local"]);
         agent.child.kill().unwrap();
         agent.wait_exit();
-        top.wait_text(&["Lost the agent, trying again: client closed"]);
+        top.wait_text(&["Connection lost, retrying: client closed"]);
         let ports = (agent.rpc_port, agent.gossip_port);
         let _again = Agent::start_at(kind, &["-tag=round=two"], ports);
         top.wait_text(&["round=two", "q quit"]);
-        assert!(!top.screen().contains("Lost"));
+        assert!(!top.screen().contains("Connection lost"));
         top.press(b"q");
         assert!(top.wait_exit().success());
     }
@@ -71,11 +76,11 @@ fn an_agent_that_goes_and_comes_back_is_found_again() {
 fn an_agent_that_hangs_is_not_shown_as_alive() {
     let agent = Agent::start(Kind::Serfling, &[]);
     let mut top = Terminal::run(&["top"], agent.rpc_port);
-    top.wait_text(&["Members 1-1 of 1", "here"]);
+    top.wait_text(&["Members 1-1 of 1", "    local"]);
     agent.signal(Signal::STOP);
-    top.wait_text(&["No answer for", "from n1; this is the last known state"]);
+    top.wait_text(&["No response from n1 for", "showing the last known state"]);
     agent.signal(Signal::CONT);
-    top.wait_text(&["n1 at 127.0.0.1:", "health 0"]);
+    top.wait_text(&["n1 at 127.0.0.1:", "health score 0"]);
     top.press(b"q");
     assert!(top.wait_exit().success());
 }
@@ -126,7 +131,7 @@ fn no_color_switches_colours_off() {
     for (value, expected) in [("", true), ("1", false)] {
         let variables = [("NO_COLOR", value)];
         let mut top = Terminal::run_with(&["top"], agent.rpc_port, None, &variables);
-        top.wait_text(&["health 0", "Members 1-1 of 1", "alive", "here"]);
+        top.wait_text(&["health score 0", "Members 1-1 of 1", "alive", "    local"]);
         assert_eq!(has_colors(&top), expected, "NO_COLOR={value}");
         // The selected member is still marked.
         let row = top
@@ -206,7 +211,7 @@ fn without_a_terminal_or_an_agent_it_says_what_to_do() {
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1));
     assert!(
-        said.starts_with("`top` needs a terminal\nHint: `serfling members -watch`"),
+        said.starts_with("`top` needs a terminal\nHint: to write to a file or pipe, use `serfling members -watch`"),
         "{said}"
     );
 

@@ -225,10 +225,13 @@ fn invalid_settings_are_reported() {
             &["-discover=x", "-mdns-iface=nosuch"][..],
             "interface nosuch: no such interface",
         ),
-        (&["-mdns-iface=lo"], "mdns.interface: it needs discover"),
+        (
+            &["-mdns-iface=lo"],
+            "mdns.interface: requires the discover option",
+        ),
         (
             &["-discover=x", "-mdns-disable-ipv4", "-mdns-disable-ipv6"],
-            "discover needs IPv4 or IPv6",
+            "discover requires IPv4 or IPv6, but both are disabled",
         ),
         (
             &["-discover=x", "-mdns-iface=lo", "-mdns-disable-ipv4"],

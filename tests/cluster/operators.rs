@@ -74,7 +74,7 @@ fn nodes_of_the_snapshot_that_are_missing_are_named() {
     });
     let command = |arguments: &[&str]| outcome(&run(Serfling, nodes[1].agent.rpc_port, arguments));
     let (text, code) = command(&["why"]);
-    let names = ["gone has not come back", "lost has not come back"];
+    let names = ["gone has not rejoined", "lost has not rejoined"];
     assert!(names.iter().all(|name| text.contains(name)), "{text}");
     assert_eq!(code, Some(2));
     let removed = command(&["force-leave", "-prune", "gone"]);
@@ -177,7 +177,7 @@ fn half_of_the_cluster_that_fails_at_once_is_told_as_such() {
     );
     let errors = String::from_utf8_lossy(&output.stderr).into_owned();
     let warning =
-        "Warning: 3 failed members miss this change: d, e, f. Repeat it when they are back";
+        "Warning: 3 failed members will miss this change: d, e, f. Repeat it when they recover";
     assert!(errors.starts_with(warning), "{errors}");
 }
 
@@ -193,7 +193,7 @@ fn members_say_why_one_of_either_kind_has_failed() {
     let why =
         |nodes: &[Node], name| outcome(&run(Serfling, nodes[0].agent.rpc_port, &["why", name]));
     // Answers can get lost, and then the others' names are there too.
-    let last = "\nNothing from c, d: Serf's own agents can't tell, and answers can get lost.\n";
+    let last = "\nNo report from c, d. Serf agents do not record failure causes, and responses can be lost.\n";
     wait_until("both of ours tell", &mut nodes, |nodes| {
         let (text, code) = why(nodes, "d");
         println!("{text}");
@@ -207,8 +207,8 @@ fn members_say_why_one_of_either_kind_has_failed() {
         let (text, code) = why(nodes, "d");
         println!("{text}");
         assert_eq!(code, Some(2));
-        text.contains("machine was up, but refused connections")
-            && text.contains(" probed it: no answer")
+        text.contains("host was up but refused connections")
+            && text.contains(" probed the node: no direct response")
     });
     let log = nodes[2].agent.log();
     assert!(!log.contains("Unhandled internal query"), "{log}");

@@ -168,7 +168,7 @@ fn read_until(reader: &mut PipeReader, text: &str) -> String {
 fn dropped_and_kept(log: &str) -> (u64, u64) {
     let of = |line: &str| {
         let (_, rest) = line.split_once(" [WARN] agent: Dropped ")?;
-        rest.split_once(" log lines: standard output did not accept them")?
+        rest.split_once(" log lines: standard output was blocked")?
             .0
             .parse::<u64>()
             .ok()
@@ -195,10 +195,7 @@ fn bears_a_stalled_log(errors_too: bool) {
     wait_for_agreement(&mut nodes, 2);
 
     // The log is read again. Only gossip wakes the node, as no client sends requests.
-    let log = read_until(
-        &mut reader,
-        " log lines: standard output did not accept them\n",
-    );
+    let log = read_until(&mut reader, " log lines: standard output was blocked\n");
     let (dropped, kept) = dropped_and_kept(&log);
     assert!(dropped > 1000, "{dropped} are missing, {kept} are there");
     assert!(kept > 100 && kept < u64::from(EVENTS));
@@ -294,7 +291,7 @@ fn a_configuration_comes_through_a_pipe_and_a_reload_does_not_wait_for_one() {
     assert_eq!(node.members()["piped"].tags.get("from"), Some("pipe"));
     node.agent.signal(Signal::HUP);
     wait_for("it says why it does not reload", || {
-        node.agent.log().contains("can only be read at the start")
+        node.agent.log().contains("can only be read at startup")
     });
     assert_eq!(node.members()["piped"].tags.get("from"), Some("pipe"));
 }

@@ -403,7 +403,7 @@ fn an_agent_that_can_t_begin_for_its_files_says_why_and_leaves_nothing() {
             .unwrap();
         let text = String::from_utf8_lossy(&output.stdout);
         assert_eq!(output.status.code(), Some(1), "{text}");
-        let said = format!("can't write the RPC address to {}", path.display());
+        let said = format!("cannot write the RPC address to {}", path.display());
         assert!(
             text.contains("No space left") && text.contains(&said),
             "{text}"

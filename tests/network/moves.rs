@@ -52,7 +52,11 @@ fn change(
     a.wait_log("Received event: member-update");
     let log = a.agent.log();
     assert!(!log.contains("EventMemberLeave"), "{log}");
-    let moves = c.agent.log().matches("announcing").count();
+    let moves = c
+        .agent
+        .log()
+        .matches("address changed; advertising")
+        .count();
     assert_eq!(moves, 1, "{}", c.agent.log());
 }
 
@@ -163,7 +167,7 @@ fn only_containers() {
     hosts[2].inside.ip("address add 10.0.0.3/24 dev eth0");
     together(PATIENCE, &all);
     let log = c.agent.log();
-    assert!(!log.contains("announcing"), "{log}");
+    assert!(!log.contains("address changed; advertising"), "{log}");
 }
 
 /// A network stick is unplugged and plugged in again, and gets another address.

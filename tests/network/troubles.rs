@@ -1,5 +1,5 @@
 //! What `serfling why` says of some forty troubles, after 5 and 30 seconds, asked on a healthy member and on the one in trouble, and once
-//! the trouble is over. No answer may be wrong; "unclear" is allowed, and counted.
+//! the trouble is over. No answer may be wrong; "inconclusive" is allowed, and counted.
 //!
 //! `cargo test --test network -- trouble` runs them all, in some minutes. The usual tests have the quick ones, in `why.rs`.
 
@@ -32,7 +32,7 @@ struct Trouble {
 const NOTHING: Trouble = Trouble {
     about: "db",
     make: |_| {},
-    here: &["fine"],
+    here: &["healthy"],
     there: &[],
     end: None,
     after: &[],
@@ -46,7 +46,7 @@ pub(crate) const CASES: &[(&str, Case)] = &[
             check(&Trouble {
                 make: |it| it.net.cut(&[&it.hosts[3]]),
                 here: &["unreachable"],
-                there: &["cut-off"],
+                there: &["isolated"],
                 end: Some(|it| it.net.heal()),
                 after: &["unreachable"],
                 ..NOTHING
@@ -63,7 +63,7 @@ pub(crate) const CASES: &[(&str, Case)] = &[
                 },
                 here: &["unreachable"],
                 end: Some(boot),
-                after: &["machine-rebooted"],
+                after: &["host-rebooted"],
                 ..NOTHING
             });
         }),
@@ -78,13 +78,13 @@ pub(crate) const CASES: &[(&str, Case)] = &[
                     std::thread::sleep(Duration::from_secs(2));
                     it.net.cut(&[&it.hosts[3]]);
                 },
-                here: &["unreachable", "agent-ended"],
+                here: &["unreachable", "agent-stopped"],
                 end: Some(|it| {
                     it.net.heal();
                     std::thread::sleep(Duration::from_secs(5));
                     boot(it);
                 }),
-                after: &["machine-rebooted"],
+                after: &["host-rebooted"],
                 ..NOTHING
             });
         }),
@@ -115,9 +115,9 @@ pub(crate) const CASES: &[(&str, Case)] = &[
         Long(|| {
             check(&Trouble {
                 make: kill,
-                here: &["agent-ended"],
+                here: &["agent-stopped"],
                 end: Some(start),
-                after: &["agent-ended"],
+                after: &["agent-stopped"],
                 ..NOTHING
             });
         }),
@@ -132,8 +132,8 @@ pub(crate) const CASES: &[(&str, Case)] = &[
                     kill(it);
                     start(it);
                 },
-                here: &["agent-ended"],
-                there: &["agent-ended"],
+                here: &["agent-stopped"],
+                there: &["agent-stopped"],
                 ..NOTHING
             });
         }),
@@ -143,9 +143,9 @@ pub(crate) const CASES: &[(&str, Case)] = &[
         Long(|| {
             check(&Trouble {
                 make: |it| it.db().agent.signal(Signal::STOP),
-                here: &["agent-hangs"],
+                here: &["agent-unresponsive"],
                 end: Some(|it| it.db().agent.signal(Signal::CONT)),
-                after: &["held-up"],
+                after: &["stalled"],
                 ..NOTHING
             });
         }),
@@ -163,8 +163,8 @@ pub(crate) const CASES: &[(&str, Case)] = &[
                         node.agent.signal(Signal::CONT);
                     }
                 },
-                here: &["fine", "accuser", "hearsay"],
-                there: &["fine", "accuser", "hearsay"],
+                here: &["healthy", "faulty-observer", "unconfirmed"],
+                there: &["healthy", "faulty-observer", "unconfirmed"],
                 ..NOTHING
             });
         }),
@@ -179,8 +179,8 @@ pub(crate) const CASES: &[(&str, Case)] = &[
                     std::thread::sleep(Duration::from_secs(15));
                     it.nodes[1].agent.signal(Signal::CONT);
                 },
-                here: &["held-up"],
-                there: &["held-up"],
+                here: &["stalled"],
+                there: &["stalled"],
                 ..NOTHING
             });
         }),
@@ -193,8 +193,8 @@ pub(crate) const CASES: &[(&str, Case)] = &[
         Long(|| {
             check(&Trouble {
                 make: |it| loses(&it.hosts[2], 60),
-                here: &["accuser", "fine"],
-                there: &["accuser", "fine"],
+                here: &["faulty-observer", "healthy"],
+                there: &["faulty-observer", "healthy"],
                 ..NOTHING
             });
         }),
@@ -207,8 +207,8 @@ pub(crate) const CASES: &[(&str, Case)] = &[
                     drop_packets(&it.hosts[3], "meta length gt 500");
                     it.nodes[3].ask(&format!("tags -set x={}", "x".repeat(400)));
                 },
-                here: &["small-packets-only", "fine", "no-tcp"],
-                there: &["small-packets-only", "fine", "no-tcp"],
+                here: &["large-packets-dropped", "healthy", "tcp-blocked"],
+                there: &["large-packets-dropped", "healthy", "tcp-blocked"],
                 ..NOTHING
             });
         }),
@@ -218,8 +218,8 @@ pub(crate) const CASES: &[(&str, Case)] = &[
         Long(|| {
             check(&Trouble {
                 make: |it| drop_packets(&it.hosts[3], "meta l4proto udp"),
-                here: &["no-udp"],
-                there: &["no-udp"],
+                here: &["udp-blocked"],
+                there: &["udp-blocked"],
                 ..NOTHING
             });
         }),
@@ -229,8 +229,8 @@ pub(crate) const CASES: &[(&str, Case)] = &[
         Long(|| {
             check(&Trouble {
                 make: |it| drop_packets(&it.hosts[3], "meta l4proto tcp"),
-                here: &["no-tcp", "fine"],
-                there: &["no-tcp", "fine"],
+                here: &["tcp-blocked", "healthy"],
+                there: &["tcp-blocked", "healthy"],
                 ..NOTHING
             });
         }),
@@ -240,8 +240,8 @@ pub(crate) const CASES: &[(&str, Case)] = &[
         Long(|| {
             check(&Trouble {
                 make: |it| drop_at(&it.hosts[3], "input", "meta l4proto tcp ct state new"),
-                here: &["no-tcp", "fine"],
-                there: &["no-tcp", "fine"],
+                here: &["tcp-blocked", "healthy"],
+                there: &["tcp-blocked", "healthy"],
                 ..NOTHING
             });
         }),
@@ -251,8 +251,8 @@ pub(crate) const CASES: &[(&str, Case)] = &[
         Long(|| {
             check(&Trouble {
                 make: |it| drop_at(&it.hosts[3], "input", "ct state new"),
-                here: &["no-tcp", "fine", "deaf"],
-                there: &["no-tcp", "fine", "deaf"],
+                here: &["tcp-blocked", "healthy", "inbound-blocked"],
+                there: &["tcp-blocked", "healthy", "inbound-blocked"],
                 ..NOTHING
             });
         }),
@@ -262,8 +262,8 @@ pub(crate) const CASES: &[(&str, Case)] = &[
         Long(|| {
             check(&Trouble {
                 make: |it| drop_at(&it.hosts[3], "input", ""),
-                here: &["deaf"],
-                there: &["cut-off"],
+                here: &["inbound-blocked"],
+                there: &["isolated"],
                 ..NOTHING
             });
         }),
@@ -274,7 +274,7 @@ pub(crate) const CASES: &[(&str, Case)] = &[
             check(&Trouble {
                 make: |it| drop_at(&it.hosts[3], "output", ""),
                 here: &["unreachable"],
-                there: &["cut-off"],
+                there: &["isolated"],
                 ..NOTHING
             });
         }),
@@ -288,8 +288,8 @@ pub(crate) const CASES: &[(&str, Case)] = &[
                      add rule inet cut input iifname eth0 ip protocol tcp reject with tcp reset; add rule inet cut input iifname eth0 reject";
                     it.hosts[3].inside.run(&["nft", rules]);
                 },
-                here: &["deaf", "connections-refused"],
-                there: &["cut-off", "unreachable", "agent-ended"],
+                here: &["inbound-blocked", "connections-refused"],
+                there: &["isolated", "unreachable", "agent-stopped"],
                 ..NOTHING
             });
         }),
@@ -303,8 +303,8 @@ pub(crate) const CASES: &[(&str, Case)] = &[
                     let flags = "-retry-join=10.0.0.1:7946 -retry-interval=1s -bind=0.0.0.0:7999";
                     it.nodes[3] = it.hosts[3].start(Serfling, "db", flags);
                 },
-                here: &["moved", "agent-ended"],
-                there: &["moved", "agent-ended"],
+                here: &["address-changed", "agent-stopped"],
+                there: &["address-changed", "agent-stopped"],
                 ..NOTHING
             });
         }),
@@ -314,8 +314,8 @@ pub(crate) const CASES: &[(&str, Case)] = &[
         Long(|| {
             check(&Trouble {
                 make: |it| renumber(&it.hosts[3]),
-                here: &["moved"],
-                there: &["moved"],
+                here: &["address-changed"],
+                there: &["address-changed"],
                 ..NOTHING
             });
         }),
@@ -326,11 +326,11 @@ pub(crate) const CASES: &[(&str, Case)] = &[
             in_cluster(Serfling, "", |it| {
                 let _other = it.net.host("10.0.0.4");
                 let right = [
-                    "stranger",
+                    "foreign-service",
                     "connections-refused",
-                    "address-shared",
+                    "address-conflict",
                     "packet-loss",
-                    "fine",
+                    "healthy",
                 ];
                 ask_all(it, &NOTHING, &right, &right);
             });
@@ -343,11 +343,11 @@ pub(crate) const CASES: &[(&str, Case)] = &[
                 let other = it.net.host("10.0.0.4");
                 let _clone = other.start(Serfling, "other", JOIN);
                 let right = [
-                    "address-shared",
-                    "address-taken",
-                    "stranger",
-                    "cut-off",
-                    "fine",
+                    "address-conflict",
+                    "address-reused",
+                    "foreign-service",
+                    "isolated",
+                    "healthy",
                 ];
                 ask_all(it, &NOTHING, &right, &right);
             });
@@ -360,7 +360,7 @@ pub(crate) const CASES: &[(&str, Case)] = &[
                 let other = it.net.host("10.0.0.5");
                 let clone = other.start(Serfling, "db", JOIN);
                 until("the clone ends", PATIENCE, &[], || !clone.is_running());
-                ask_all(it, &NOTHING, &["name-shared"], &["name-shared"]);
+                ask_all(it, &NOTHING, &["name-conflict"], &["name-conflict"]);
             });
         }),
     ),
@@ -372,7 +372,7 @@ pub(crate) const CASES: &[(&str, Case)] = &[
                     kill(it);
                     it.nodes[3] = it.hosts[3].start(Serfling, "stranger", "");
                 },
-                here: &["stranger"],
+                here: &["foreign-service"],
                 ..NOTHING
             });
         }),
@@ -385,7 +385,7 @@ pub(crate) const CASES: &[(&str, Case)] = &[
                     kill(it);
                     it.nodes[3] = it.hosts[3].start(Serfling, "new", JOIN);
                 },
-                here: &["address-taken"],
+                here: &["address-reused"],
                 ..NOTHING
             });
         }),
@@ -397,7 +397,7 @@ pub(crate) const CASES: &[(&str, Case)] = &[
             check(&Trouble {
                 make: |it| it.net.cut(&[&it.hosts[3]]),
                 here: &["unreachable"],
-                there: &["cut-off"],
+                there: &["isolated"],
                 ..NOTHING
             });
         }),
@@ -407,10 +407,10 @@ pub(crate) const CASES: &[(&str, Case)] = &[
         Long(|| {
             check(&Trouble {
                 make: |it| it.net.cut(&[&it.hosts[2], &it.hosts[3]]),
-                here: &["unreachable", "cut-off"],
-                there: &["unreachable", "cut-off"],
+                here: &["unreachable", "isolated"],
+                there: &["unreachable", "isolated"],
                 end: Some(|it| it.net.heal()),
-                after: &["unreachable", "cut-off", "accuser"],
+                after: &["unreachable", "isolated", "faulty-observer"],
                 ..NOTHING
             });
         }),
@@ -421,7 +421,7 @@ pub(crate) const CASES: &[(&str, Case)] = &[
             check(&Trouble {
                 about: "n3",
                 make: |it| it.net.cut(&[&it.hosts[0]]),
-                here: &["cut-off"],
+                here: &["isolated"],
                 ..NOTHING
             });
         }),
@@ -454,8 +454,8 @@ pub(crate) const CASES: &[(&str, Case)] = &[
                         std::thread::sleep(Duration::from_millis(50));
                     }
                 },
-                here: &["held-up", "slow"],
-                there: &["held-up", "slow"],
+                here: &["stalled", "high-latency"],
+                there: &["stalled", "high-latency"],
                 ..NOTHING
             });
         }),
@@ -489,7 +489,7 @@ pub(crate) const CASES: &[(&str, Case)] = &[
                     }
                 },
                 about: "n2",
-                here: &["fine", "broken-path", "packet-loss"],
+                here: &["healthy", "broken-path", "packet-loss"],
                 there: &["broken-path"],
                 ..NOTHING
             });
@@ -505,7 +505,7 @@ pub(crate) const CASES: &[(&str, Case)] = &[
                     std::thread::sleep(Duration::from_secs(15));
                     it.net.heal();
                 },
-                here: &["agent-ended", "unreachable"],
+                here: &["agent-stopped", "unreachable"],
                 ..NOTHING
             });
         }),
@@ -543,7 +543,7 @@ pub(crate) const CASES: &[(&str, Case)] = &[
                         .config(r#"{"gossip_allowed_cidrs": ["10.0.0.4/32"]}"#);
                     it.nodes[3] = it.hosts[3].start(Serfling, "db", &config);
                 },
-                here: &["agent-refuses"],
+                here: &["agent-rejects-peers"],
                 ..NOTHING
             });
         }),
@@ -559,7 +559,7 @@ pub(crate) const CASES: &[(&str, Case)] = &[
                     let server = server.stderr(Stdio::null()).stdout(Stdio::null());
                     it.other = Some(Killed(server.spawn().unwrap()));
                 },
-                here: &["stranger", "agent-ended", "agent-hangs"],
+                here: &["foreign-service", "agent-stopped", "agent-unresponsive"],
                 ..NOTHING
             });
         }),
@@ -574,7 +574,7 @@ pub(crate) const CASES: &[(&str, Case)] = &[
                 },
                 here: &["left"],
                 end: Some(start),
-                after: &["left", "agent-ended"],
+                after: &["left", "agent-stopped"],
                 ..NOTHING
             });
         }),
@@ -634,7 +634,7 @@ fn loses(host: &Host, percent: u32) {
 }
 
 fn lossy(percent: u32) {
-    let names: &[&str] = &["packet-loss", "fine"];
+    let names: &[&str] = &["packet-loss", "healthy"];
     in_cluster(Serfling, "", |it| {
         loses(&it.hosts[3], percent);
         ask_all(it, &NOTHING, names, names);
@@ -677,7 +677,7 @@ fn ask_all(it: &Cluster<'_>, trouble: &Trouble, here: &[&str], there: &[&str]) {
             let is_right = right.contains(&&*cause);
             let mark = match &*cause {
                 _ if is_right => "right",
-                "unclear" | "hearsay" => "UNCLEAR",
+                "inconclusive" | "unconfirmed" => "UNCLEAR",
                 _ => "WRONG",
             };
             println!(

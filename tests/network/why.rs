@@ -49,13 +49,13 @@ pub(crate) fn why(host: &Host, name: &str) -> serde_json::Value {
 /// What `why` may say before enough was seen. The last three are true on a busy machine, which may hold up any member.
 const BEFORE: [&str; 8] = [
     "-",
-    "fine",
-    "hearsay",
-    "unclear",
+    "healthy",
+    "unconfirmed",
+    "inconclusive",
     "packet-loss",
-    "slow",
-    "held-up",
-    "accuser",
+    "high-latency",
+    "stalled",
+    "faulty-observer",
 ];
 
 /// Longer than what a busy machine adds to the evidence counts: that is a minute.
@@ -93,9 +93,9 @@ fn wait_cause_while(
     assert!(known.is_ok(), "{cause}: {answer:#}");
     // An agent that was stopped did hang, until it can say itself that it was held up. One that is replaced has ended first.
     let before = [
-        ("agent-hangs", "held-up"),
-        ("agent-ended", "other-key"),
-        ("agent-ended", "address-taken"),
+        ("agent-unresponsive", "stalled"),
+        ("agent-stopped", "key-mismatch"),
+        ("agent-stopped", "address-reused"),
     ];
     let is_right = |seen: &str| seen == cause || before.contains(&(seen, cause));
     let is_wrong = |seen: &str| !is_right(seen) && !BEFORE.contains(&seen);
@@ -207,10 +207,10 @@ fn cut_cable(kind: Kind) {
 }
 
 fn killed(kind: Kind) {
-    check_kind(kind, "", "agent-ended", |it| {
+    check_kind(kind, "", "agent-stopped", |it| {
         it.db().agent.signal(Signal::KILL);
         let says = |node: &Node<'_>| {
-            let line = "db has failed: its machine was up, but refused";
+            let line = "db has failed: the host was up but refused";
             node.agent.log().contains(line)
         };
         until("a log names the cause", PATIENCE, &it.all(), || {
@@ -220,7 +220,7 @@ fn killed(kind: Kind) {
 }
 
 fn stopped(kind: Kind) {
-    check_kind(kind, "", "agent-hangs", |it| {
+    check_kind(kind, "", "agent-unresponsive", |it| {
         it.db().agent.signal(Signal::STOP)
     });
 }
@@ -232,7 +232,7 @@ fn killed_of_two() {
     let b = two.start(Serfling, "b", JOIN);
     together(PATIENCE, &[&a, &b]);
     b.agent.signal(Signal::KILL);
-    wait_cause(&one, "b", "agent-ended", &[&a, &b]);
+    wait_cause(&one, "b", "agent-stopped", &[&a, &b]);
 }
 
 /// It runs with another key from the start, so it never was a member.
@@ -245,17 +245,17 @@ fn stranger() {
         "b",
         &format!("{JOIN} -encrypt=AgICAgICAgICAgICAgICAg=="),
     );
-    wait_cause(&two, "b", "alone", &[&a, &b]);
+    wait_cause(&two, "b", "no-peers", &[&a, &b]);
     until("it is told apart by its key", PATIENCE, &[&a, &b], || {
         let words = [Serfling.program(), "why", "b"];
         let output = one.inside.command(&words).output().unwrap();
-        String::from_utf8_lossy(&output.stderr).contains("10.0.0.2 for another encryption key")
+        String::from_utf8_lossy(&output.stderr).contains("10.0.0.2 (encryption key mismatch)")
     });
 }
 
 /// It is back before anybody has declared it failed, which takes half a minute with these times.
 fn restarted() {
-    let answer = check("-profile=wan", "agent-ended", |it| {
+    let answer = check("-profile=wan", "agent-stopped", |it| {
         it.db().agent.signal(Signal::KILL);
         it.nodes[0].wait_log("Suspect db has failed");
         it.nodes[3] = it.hosts[3].start(Serfling, "db", JOIN);
@@ -265,7 +265,7 @@ fn restarted() {
 }
 
 fn paused() {
-    let answer = check("", "held-up", |it| {
+    let answer = check("", "stalled", |it| {
         it.db().agent.signal(Signal::STOP);
         it.wait_failed();
         it.db().agent.signal(Signal::CONT);
@@ -276,7 +276,7 @@ fn paused() {
 
 /// Others get more of the processor than db.
 fn busy() {
-    check("", "held-up", |it| {
+    check("", "stalled", |it| {
         for _ in 0..12 {
             it.db().agent.signal(Signal::STOP);
             std::thread::sleep(Duration::from_millis(900));
@@ -287,7 +287,7 @@ fn busy() {
 }
 
 fn udp_dropped() {
-    check("", "no-udp", |it| {
+    check("", "udp-blocked", |it| {
         drop_packets(&it.hosts[3], "meta l4proto udp")
     });
 }
@@ -300,16 +300,18 @@ fn large_dropped() {
         // A ping is large only if there is news for the same packet, which is sent soon.
         let news = format!("event -coalesce=false news {}", "x".repeat(400));
         let show = || (0..10).for_each(|_| drop(it.nodes[0].ask(&news)));
-        wait_cause_while(&it.hosts[0], "db", "small-packets-only", &it.all(), show);
+        wait_cause_while(&it.hosts[0], "db", "large-packets-dropped", &it.all(), show);
     });
 }
 
 fn deaf() {
-    check("", "deaf", |it| drop_at(&it.hosts[3], "input", ""));
+    check("", "inbound-blocked", |it| {
+        drop_at(&it.hosts[3], "input", "")
+    });
 }
 
 fn refuses() {
-    check("", "deaf", |it| {
+    check("", "inbound-blocked", |it| {
         let rules = "add table inet cut; add chain inet cut input { type filter hook input priority 0; }; \
                      add rule inet cut input ip protocol tcp reject with tcp reset; add rule inet cut input reject";
         it.hosts[3].inside.run(&["nft", rules]);
@@ -331,7 +333,7 @@ fn lossy() {
 }
 
 fn accuser() {
-    let answer = check("", "accuser", |it| {
+    let answer = check("", "faulty-observer", |it| {
         drop_packets(&it.hosts[2], "numgen random mod 100 lt 40");
     });
     let verdict = answer["verdict"].as_str().unwrap();
@@ -347,9 +349,9 @@ fn cut_off() {
     let c = three.start(Serfling, "c", JOIN);
     together(PATIENCE, &[&a, &b, &c]);
     net.cut(&[&three]);
-    wait_cause(&three, "c", "cut-off", &[&a, &b, &c]);
+    wait_cause(&three, "c", "isolated", &[&a, &b, &c]);
     // It can't know that the others are well.
-    wait_cause(&three, "a", "cut-off", &[&a, &b, &c]);
+    wait_cause(&three, "a", "isolated", &[&a, &b, &c]);
 }
 
 pub(crate) fn renumber(host: &Host) {
@@ -358,7 +360,7 @@ pub(crate) fn renumber(host: &Host) {
 }
 
 fn moved() {
-    check("", "moved", |it| renumber(&it.hosts[3]));
+    check("", "address-changed", |it| renumber(&it.hosts[3]));
 }
 
 fn moved_unannounced() {
@@ -370,12 +372,12 @@ fn moved_unannounced() {
     together(PATIENCE, &[&a, &b, &c]);
     three.inside.ip("address del 10.0.0.3/24 dev eth0");
     three.inside.ip("address add 10.0.0.9/24 dev eth0");
-    wait_cause(&one, "c", "other-address", &[&a, &b, &c]);
+    wait_cause(&one, "c", "address-mismatch", &[&a, &b, &c]);
 }
 
 /// A machine is installed anew, with another name.
 fn address_taken() {
-    check("", "address-taken", |it| {
+    check("", "address-reused", |it| {
         it.db().agent.signal(Signal::KILL);
         until("it has ended", PATIENCE, &[], || !it.db().is_running());
         it.nodes[3] = it.hosts[3].start(Serfling, "new", JOIN);
@@ -384,7 +386,7 @@ fn address_taken() {
 
 fn wrong_key() {
     let key = |byte: &str| format!("-encrypt={}==", byte.repeat(11));
-    check(&key("AQ"), "other-key", |it| {
+    check(&key("AQ"), "key-mismatch", |it| {
         it.db().agent.signal(Signal::KILL);
         until("it has ended", PATIENCE, &[], || !it.db().is_running());
         it.nodes[3] = it.hosts[3].start(Serfling, "db", &format!("{JOIN} {}", key("Ag")));
@@ -409,7 +411,7 @@ fn left() {
 }
 
 fn shared_name() {
-    check("", "name-shared", |it| {
+    check("", "name-conflict", |it| {
         let other = it.net.host("10.0.0.5");
         let clone = other.start(Serfling, "db", JOIN);
         until("the clone ends", PATIENCE, &[], || !clone.is_running());
@@ -417,7 +419,7 @@ fn shared_name() {
 }
 
 fn flapping() {
-    let answer = check("", "agent-ended", |it| {
+    let answer = check("", "agent-stopped", |it| {
         for round in 0..3 {
             it.db().agent.signal(Signal::KILL);
             let known = |node: &Node<'_>| node.agent.log().matches("EventMemberFailed: db").count();

@@ -51,7 +51,7 @@ configuration directory that would be ignored.
 - **Addresses** have the form `host:port`. If you omit the port, the option's default port is used.
 - **Empty values** (`\"\"`, `0` and `false`) leave an option unset, so they don't override an earlier file. The exception is
   that `false` disables an option whose default is `true`.
-- **Dotted names** refer to nested objects: `mdns.interface` is written as `{\"mdns\": {\"interface\": \"eth0\"}}`.
+- **Dotted names** refer to keys of nested objects such as `mdns`: `mdns.interface` is written as `{\"mdns\": {\"interface\": \"eth0\"}}`.
 
 In the tables below, options with a version in the last column were added by serfling. Serf supports all the others.
 ";

@@ -182,8 +182,8 @@ fn an_open_port_without_a_key_is_warned_of() {
         .unwrap();
     wait_for("the warnings", || {
         let log = std::fs::read_to_string(&log).unwrap();
-        let warning = "which others can reach, without an auth key";
-        log.matches(warning).count() == 2 && log.contains("HTTP listens on")
+        let warning = "without an auth token and is reachable";
+        log.matches(warning).count() == 2 && log.contains("HTTP is listening on")
     });
     child.kill().unwrap();
     child.wait().unwrap();
@@ -286,7 +286,9 @@ fn no_descriptors_left() {
     let mut served = agent.client();
     let crowd = crowd(&agent, 100);
     wait_for("it is told", || {
-        agent.log().contains("new clients wait until others leave")
+        agent
+            .log()
+            .contains("new clients must wait until others disconnect")
     });
     served.ok("members", None);
     let wakes = || agent.status_kib("voluntary_ctxt_switches:");
@@ -308,7 +310,7 @@ fn no_descriptors_left() {
     assert_eq!(
         agent
             .log()
-            .matches("new clients wait until others leave")
+            .matches("new clients must wait until others disconnect")
             .count(),
         1,
         "it is told once"
@@ -332,7 +334,9 @@ fn crowds_leave_descriptors_for_everything_else() {
     let agent = Agent::start_limited(&arguments, None, 96);
     let mut served = agent.client();
     let crowd = crowd(&agent, 150);
-    wait_for("it is told", || agent.log().contains("descriptors run out"));
+    wait_for("it is told", || {
+        agent.log().contains("Running out of file descriptors")
+    });
     let joined = served.ok(
         "join",
         Some(map([(

@@ -17,7 +17,7 @@ fn every_member_names_the_cause_for_hours() {
     type Make = fn(&mut World);
     let cases: [(Make, &str); 2] = [
         (|world| world.kill(FAILED), "refused connections"),
-        (|world| world.network.put(FAILED, 2), "neither UDP nor TCP"),
+        (|world| world.network.put(FAILED, 2), "both UDP and TCP"),
     ];
     for (make, words) in cases {
         let mut world = World::new(7);

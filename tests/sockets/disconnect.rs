@@ -64,7 +64,7 @@ fn a_reset_connection_is_no_error_and_leaves_nothing() {
     let mut texts = lines.iter().map(|(_, line)| line);
     // Wine asks for the reset itself, so that only an end of the stream remains for the program.
     assert!(
-        texts.any(|line| line.contains("Connection ended")) || cfg!(windows),
+        texts.any(|line| line.contains("Connection closed")) || cfg!(windows),
         "the system reported no reset: {lines:?}"
     );
     let errors: Vec<_> = lines

@@ -23,6 +23,7 @@ use serde::de::{Deserialize, Deserializer as _, IgnoredAny, MapAccess, Visitor};
 use serde_json::Value as Json;
 use zeroize::Zeroizing;
 
+use super::error::FileError;
 use super::folder::{Entries, Uses};
 use super::{Key, Report, Settings, ValueKind, keys};
 use crate::agent::StartError;
@@ -37,6 +38,8 @@ const SECRETS: [&str; 2] = ["encrypt_key", "rpc_auth"];
 const COMPARED_CHARS_MAX: usize = 64;
 /// Most mistakes that are told of each file, and most files that are named as not read.
 const MISTAKES_MAX: usize = 50;
+/// With more edits than this, a different word is more likely than a typo.
+const TYPO_EDITS_MAX: usize = 2;
 /// Largest number of similar names to suggest.
 const SIMILAR_MAX: usize = 3;
 
@@ -115,7 +118,7 @@ pub(super) fn read(
             let path = path.display();
             report.refuse(
                 key,
-                format!("{path} is the configuration; name another file"),
+                format!("{path} is a configuration file; choose a different path"),
             );
         }
     }
@@ -133,7 +136,7 @@ fn warn_of_replaced_secrets(before: &Settings, source: &Source, report: &mut Rep
         if both.is_some_and(|(before, now)| before != now) {
             let path = source.path.display();
             report.warn(format!(
-                "{path}: its {key} replaces another one, of a file that was read before"
+                "{path}: {key} overrides a different value from an earlier file"
             ));
         }
     }
@@ -146,10 +149,10 @@ fn unreadable(path: &Path, error: &io::Error) -> StartError {
         Some(_) if is_refused && path.is_file() => {
             let word = regular_file::shell_word(path);
             format!(
-                "; keys belong in secrets.json, which stays secret. For this file, run: chmod a+r {word}"
+                "; keep secrets in secrets.json and make this file readable; run: chmod a+r {word}"
             )
         }
-        _ if is_refused => "; let the agent's user read it".to_owned(),
+        _ if is_refused => "; the agent's user needs read permission".to_owned(),
         _ => String::new(),
     };
     StartError::wrong(format!("cannot read {}: {error}{advice}", path.display()))
@@ -165,7 +168,7 @@ fn warning_if_copy_is_old(path: &Path) -> Option<String> {
     let changed = |path: &Path| path.metadata().and_then(|it| it.modified()).ok();
     let is_old = changed(&copy_of(path)?)? < changed(path)? && regular_file::read(path).is_err();
     let path = path.display();
-    is_old.then(|| format!("{path} has changed, but the service gets it only when it restarts"))
+    is_old.then(|| format!("{path} has changed; restart the service to apply the change"))
 }
 
 /// A warning if every user can read a file with keys. A service could not read it either if they can't, unless it gets a copy.
@@ -173,7 +176,7 @@ fn warning_if_public(path: &Path) -> Option<String> {
     let warning = regular_file::warning_if_public(path)?;
     Some(match copy_of(path) {
         Some(copy) if !copy.exists() => format!(
-            "every user of this machine can read the keys in {}; move them to secrets.json",
+            "{} contains secrets and is world-readable; move them to secrets.json",
             path.display()
         ),
         _ => warning,
@@ -200,7 +203,7 @@ fn read_file(path: &Path, pipes: Pipes, report: &mut Report) -> Settings {
         _ if !is_pipe => read_or_copy(path),
         Pipes::Read => read_pipe(path),
         Pipes::Refuse => Err(io::Error::other(
-            "it is a pipe (FIFO), which can only be read at the start, and not in a folder",
+            "it is a pipe (FIFO), which can only be read at startup, and only with -config-file",
         )),
     };
     // There may be keys in it.
@@ -234,12 +237,12 @@ impl Settings {
         let text = text_of(json);
         let mut warn = |what: &str| report.warn(format!("{}: {what}", path.display()));
         if text.as_bytes() != json {
-            warn("bytes that are not UTF-8 are read as U+FFFD");
+            warn("invalid UTF-8 was replaced with U+FFFD");
         }
         let mut deserializer = serde_json::Deserializer::from_str(&text);
         let mut mistakes = Vec::new();
         match Json::deserialize(&mut deserializer) {
-            Err(error) => mistakes.push((error.line(), message_of(&error))),
+            Err(error) => mistakes.push((error.line(), FileError::from_syntax(&text, error))),
             Ok(value) => {
                 // Serf ignores such text silently, so existing files may contain some.
                 if deserializer.end().is_err() {
@@ -247,7 +250,9 @@ impl Settings {
                 }
                 let mut again = serde_json::Deserializer::from_str(&text);
                 for key in again.deserialize_map(Repeated).unwrap_or_default() {
-                    warn(&format!("only the last {key:?} counts"));
+                    warn(&format!(
+                        "{key:?} is set more than once; using the last value"
+                    ));
                 }
                 settings.add("", &value, &mut |name, message| {
                     // Each line takes a search through the text.
@@ -257,7 +262,7 @@ impl Settings {
                 });
             }
         }
-        mistakes.sort();
+        mistakes.sort_by_key(|(line, _)| *line);
         let errors = mistakes.into_iter().map(|(line, message)| {
             StartError::wrong(format!("{}:{line}: {message}", path.display()))
         });
@@ -267,22 +272,20 @@ impl Settings {
 
     /// Adds an object of settings. `prefix` is its name with a dot; empty for the whole file. `refuse` gets the name of each wrong
     /// key, and a message.
-    fn add(&mut self, prefix: &str, value: &Json, refuse: &mut impl FnMut(&str, String)) {
+    fn add(&mut self, prefix: &str, value: &Json, refuse: &mut impl FnMut(&str, FileError)) {
         let object = match value {
             Json::Null => return,
             Json::Object(object) => object,
             _ => {
                 let name = prefix.trim_end_matches('.');
-                return refuse(name, "expected an object of settings".to_owned());
+                return refuse(name, FileError::NotAnObject);
             }
         };
         for (name, value) in object {
             let path = format!("{prefix}{name}").to_ascii_lowercase();
             let group = format!("{path}.");
             let added = match keys().find(|key| key.path.eq_ignore_ascii_case(&path)) {
-                Some(key) if self.text(key.path).is_some() => {
-                    Err(format!("{:?} is set twice", key.path))
-                }
+                Some(key) if self.text(key.path).is_some() => Err(FileError::Duplicate(key.path)),
                 Some(key) => {
                     let texts = texts(key, key.kind, key.path, value);
                     texts.map(|texts| self.set(key, texts))
@@ -291,7 +294,7 @@ impl Settings {
                     self.add(&group, value, refuse);
                     Ok(())
                 }
-                None => Err(unknown_key(prefix, name)),
+                None => Err(unknown_option(prefix, name)),
             };
             if let Err(message) = added {
                 refuse(name, message);
@@ -307,7 +310,7 @@ impl<'de> Visitor<'de> for Repeated {
     type Value = Vec<&'static str>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object of settings")
+        f.write_str("a JSON object")
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<Self::Value, A::Error> {
@@ -336,15 +339,8 @@ fn line_of(text: &str, name: &str) -> usize {
     1 + before.unwrap_or_default().matches('\n').count()
 }
 
-/// The message of an error without the position, which is shown elsewhere.
-fn message_of(error: &serde_json::Error) -> String {
-    let text = error.to_string();
-    let message = text.rsplit_once(" at line ");
-    message.map_or_else(|| text.clone(), |(message, _)| message.to_owned())
-}
-
 /// The texts of a key's value, or of a part of it that is called `label`; none for null.
-fn texts(key: &Key, kind: ValueKind, label: &str, value: &Json) -> Result<Vec<String>, String> {
+fn texts(key: &Key, kind: ValueKind, label: &str, value: &Json) -> Result<Vec<String>, FileError> {
     let part = |label: String, value| texts(key, ValueKind::Text, &label, value);
     // The value itself may be a key, so no error contains it.
     let expected = match (kind, value) {
@@ -354,7 +350,8 @@ fn texts(key: &Key, kind: ValueKind, label: &str, value: &Json) -> Result<Vec<St
         (ValueKind::Duration, Json::String(text)) if text.is_empty() => return Ok(Vec::new()),
         (ValueKind::Duration, Json::String(text)) => {
             let time = key.duration(text).map(|time| vec![time]);
-            return time.map_err(|error| format!("{label:?}: {error}"));
+            let option = label.to_owned();
+            return time.map_err(|source| FileError::Value { option, source });
         }
         // Serf cuts off the fraction. Below zero means "no limit" or "not set", as 0 does.
         #[expect(
@@ -381,49 +378,63 @@ fn texts(key: &Key, kind: ValueKind, label: &str, value: &Json) -> Result<Vec<St
         }
         (ValueKind::Text | ValueKind::Secret, _) => "a string",
         (ValueKind::Duration, _) => "a duration such as \"30s\"",
-        (ValueKind::Number, _) => "a whole number",
+        (ValueKind::Number, _) => "an integer",
         (ValueKind::Switch, _) => "true or false",
         (ValueKind::List, _) => "a list of strings",
         (ValueKind::Map, _) => "an object of strings",
     };
-    Err(format!("expected {expected} for {label:?}"))
+    let option = label.to_owned();
+    Err(FileError::WrongType { option, expected })
 }
 
-/// The error for an unknown key of an object, with the known one that it was probably meant to be: the key whose flag it is,
-/// or a similar one.
-fn unknown_key(object: &str, name: &str) -> String {
-    let text = format!("unknown key \"{object}{}\"", name.escape_debug());
-    let name = name.trim_start_matches('-').replace('-', "_");
+/// Builds the error for an unknown option. Suggests the option whose flag has that name, or else a similar option.
+fn unknown_option(object: &str, name: &str) -> FileError {
+    let word = name.trim_start_matches('-').replace('-', "_");
     let is_flag = |key: &&Key| {
-        key.path.starts_with(object) && key.flag.replace('-', "_").eq_ignore_ascii_case(&name)
+        key.path.starts_with(object) && key.flag.replace('-', "_").eq_ignore_ascii_case(&word)
     };
     let paths: Vec<&str> = keys().map(|key| key.path).collect();
-    let known = match keys().find(is_flag) {
+    let suggestion = match keys().find(is_flag) {
         Some(key) => Some(key.path),
-        None => similar(&format!("{object}{name}"), &paths).first().copied(),
+        None => similar(&format!("{object}{word}"), &paths).first().copied(),
     };
-    let hint = known.map(|known| format!("; did you mean \"{known}\"?"));
-    text + &hint.unwrap_or_default()
+    let name = format!("{object}{name}");
+    FileError::UnknownOption { name, suggestion }
 }
 
-/// The names most similar to the word: those with the fewest edits, if that is only a few, or those that begin with it.
+/// Returns the names that the user probably meant by `word`, from the first of these rules that matches any:
+///
+/// 1. `word` is a typo of the name.
+/// 2. The name starts with `word`.
+/// 3. They differ only in a generic suffix, such as `bind_addr` and `bind`.
 pub(crate) fn similar<'a>(word: &str, names: &[&'a str]) -> Vec<&'a str> {
     let word = word.to_ascii_lowercase();
     let chars = word.chars().count();
     if chars == 0 || chars > COMPARED_CHARS_MAX {
         return Vec::new();
     }
-    let distance = |name: &&str| edit_distance(&word, name);
-    let nearest = names.iter().map(distance).min().unwrap_or(usize::MAX);
-    let is_near = |name: &&str| {
-        if nearest <= chars / 3 {
-            distance(name) == nearest
-        } else {
-            name.starts_with(&word)
-        }
-    };
-    let found = names.iter().copied().filter(|name| is_near(name));
-    found.take(SIMILAR_MAX).collect()
+    let distance = |name: &str| edit_distance(&word, name);
+    let nearest = names.iter().map(|name| distance(name)).min();
+    let typo = nearest.filter(|edits| *edits <= TYPO_EDITS_MAX.min(chars / 3));
+    let rules: [&dyn Fn(&str) -> bool; 3] = [
+        &|name| Some(distance(name)) == typo,
+        &|name| name.starts_with(&word),
+        &|name| stem(name) == stem(&word),
+    ];
+    let mut matches = rules.iter().map(|rule| {
+        let found = names.iter().copied().filter(|name| rule(name));
+        found.take(SIMILAR_MAX).collect::<Vec<_>>()
+    });
+    matches.find(|found| !found.is_empty()).unwrap_or_default()
+}
+
+/// Strips a last word that only describes the type of the value.
+fn stem(name: &str) -> &str {
+    const SUFFIXES: [&str; 7] = ["addr", "address", "port", "path", "file", "name", "key"];
+    match name.rsplit_once(['_', '-']) {
+        Some((stem, suffix)) if SUFFIXES.contains(&suffix) => stem,
+        _ => name,
+    }
 }
 
 /// The number of characters to insert, remove or replace to turn `a` into `b` (Levenshtein distance).

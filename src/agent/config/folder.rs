@@ -84,16 +84,16 @@ impl<'a> Uses<'a> {
         if !entry.is_dir() {
             let entry = entry.display();
             return (!is_used)
-                .then(|| format!("{entry} is not read, as its name does not end in .json"));
+                .then(|| format!("{entry} is ignored because its name does not end in .json"));
         }
         let Ok(inside) = Entries::of(entry) else {
             let entry = entry.display();
-            return (!is_used).then(|| format!("{entry} is not read, as it is a subfolder"));
+            return (!is_used).then(|| format!("{entry} is ignored because it is a subdirectory"));
         };
         // In a folder of handlers, only what looks like configuration is odd.
         let others = inside.others.iter().filter(|_| !is_used);
         let mut files = inside.read.iter().chain(others);
         let file = files.find(|file| !self.include(file))?.display();
-        Some(format!("{file} is not read, as it is in a subfolder"))
+        Some(format!("{file} is ignored because it is in a subdirectory"))
     }
 }

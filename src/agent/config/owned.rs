@@ -11,7 +11,7 @@ use crate::node::files::Target;
 use crate::util::address::RpcAddr;
 
 /// The keyring that `encrypt_key` has without `keyring_file`.
-const KEYRING: &str = "the keyring of snapshot_path";
+const KEYRING: &str = "the keyring next to snapshot_path";
 
 impl Settings {
     /// The file that keeps the keys; `None` if there are no keys, or no place for them.
@@ -70,7 +70,7 @@ impl Settings {
             let text = path.as_os_str().as_encoded_bytes();
             if text.ends_with(b"/") || text.ends_with(b"/.") {
                 let path = path.display();
-                report.refuse(key, format!("{path} names a folder; name a file"));
+                report.refuse(key, format!("{path} is a directory; specify a file"));
                 continue;
             }
             // A path that leads nowhere has an error of its own when it is used.
@@ -78,7 +78,10 @@ impl Settings {
                 continue;
             };
             if let Some((other, _)) = others.iter().find(|(_, other)| *other == target) {
-                report.refuse(key, format!("{other} is the same file; each needs its own"));
+                report.refuse(
+                    key,
+                    format!("{other} refers to the same file; use a different path"),
+                );
             }
             others.push((key, target));
         }

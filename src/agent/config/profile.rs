@@ -25,7 +25,7 @@ pub enum Profile {
 
 /// A name that no profile has.
 #[derive(Debug, thiserror::Error)]
-#[error("{0:?} is not one of lan, wan, local, metered, fast")]
+#[error("must be one of lan, wan, local, metered, fast, got {0:?}")]
 pub struct UnknownProfile(String);
 
 impl Profile {

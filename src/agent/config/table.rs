@@ -16,6 +16,7 @@
 //! `enable_compression` and `validate_node_names` count in files here, which Serf ignores.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::fmt::Display;
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -25,8 +26,8 @@ use serde_json::json;
 
 use super::profile::Profile;
 use super::{
-    DURATION_MIN, EventScript, Protocol, Report, encrypt_key, format_duration, gossip_addr,
-    log_level, parse_duration, rpc_addr,
+    DURATION_MIN, EventScript, Protocol, Report, ValueError, encrypt_key, format_duration,
+    gossip_addr, log_level, parse_duration, rpc_addr,
 };
 use crate::agent::syslog::Facility;
 use crate::gossip::codec::envelope::Label;
@@ -380,7 +381,7 @@ impl Key {
     ///
     /// # Errors
     /// It is no duration.
-    pub fn duration(&self, text: &str) -> Result<String, String> {
+    pub fn duration(&self, text: &str) -> Result<String, ValueError> {
         let opposite = text.strip_prefix('-').filter(|_| self.since.is_empty());
         let time = match opposite.map(parse_duration) {
             Some(Ok(time)) => time.min(DURATION_MIN),
@@ -498,7 +499,7 @@ impl Settings {
         path: &str,
         defaults: &Self,
         report: &mut Report,
-        read: impl Fn(&[Secret]) -> Result<T, String>,
+        read: impl Fn(&[Secret]) -> Result<T, ParseError>,
     ) -> T {
         let value = self.0.get(path).map(|texts| read(texts)).transpose();
         let value = value.unwrap_or_else(|error| {
@@ -540,39 +541,45 @@ impl<T: Form> Form for Option<T> {
     const KIND: ValueKind = T::KIND;
 }
 
+/// The error of any option's parser. Each parser has its own error type, and the report only displays it.
+type ParseError = Box<dyn std::error::Error>;
+
 /// The type of a field.
 trait Value: Sized {
     /// Reads it from the texts of its key, of which there is at least one.
-    fn read(texts: &[Secret]) -> Result<Self, String>;
+    fn read(texts: &[Secret]) -> Result<Self, ParseError>;
 }
 
 /// Reads a value that has one text.
-fn one<T, E: Display>(
+fn one<T, E: Into<ParseError>>(
     texts: &[Secret],
     parse: impl FnOnce(&str) -> Result<T, E>,
-) -> Result<T, String> {
+) -> Result<T, ParseError> {
     let text = texts.last().map_or("", Secret::as_str);
-    parse(text).map_err(|error| error.to_string())
+    parse(text).map_err(Into::into)
 }
 
-/// Reads a number within these bounds.
-fn within<T: FromStr + PartialOrd + Display>(text: &str, min: T, max: T) -> Result<T, String> {
+/// Parses a number in an inclusive range.
+fn within<T: FromStr + PartialOrd + Display>(text: &str, min: T, max: T) -> Result<T, ValueError> {
     let number = text.parse().ok();
     let number = number.filter(|number| (&min..=&max).contains(&number));
-    number.ok_or_else(|| format!("{text} is not within {min} to {max}"))
+    number.ok_or_else(|| ValueError::out_of_range(text, min, max))
 }
 
-/// Reads one of the words that help lists.
-fn one_of(text: &str, words: &str) -> Result<String, String> {
-    let known = words.split('|').find(|word| *word == text);
-    let unknown = || format!("{text:?} is none of {}", words.replace('|', ", "));
-    known.map(str::to_owned).ok_or_else(unknown)
+/// Accepts one of `choices`, which are separated by `|`.
+fn one_of(text: &str, choices: &'static str) -> Result<String, ValueError> {
+    let value = text.to_owned();
+    if choices.split('|').any(|choice| choice == text) {
+        Ok(value)
+    } else {
+        Err(ValueError::UnknownChoice { value, choices })
+    }
 }
 
 macro_rules! values {
     ($($type:ty: $parse:expr,)*) => {$(
         impl Value for $type {
-            fn read(texts: &[Secret]) -> Result<Self, String> {
+            fn read(texts: &[Secret]) -> Result<Self, ParseError> {
                 one(texts, $parse)
             }
         }
@@ -581,31 +588,27 @@ macro_rules! values {
 
 values! {
     String: str::parse,
-    Secret: |text: &str| Ok::<_, String>(text.into()),
+    Secret: |text: &str| Ok::<_, Infallible>(text.into()),
     bool: str::parse,
     usize: str::parse,
     Duration: parse_duration,
 }
 
-impl<T: FromStr<Err: Display>> Value for Option<T> {
-    fn read(texts: &[Secret]) -> Result<Self, String> {
+impl<T: FromStr<Err: Into<ParseError>>> Value for Option<T> {
+    fn read(texts: &[Secret]) -> Result<Self, ParseError> {
         one(texts, str::parse).map(Some)
     }
 }
 
-impl<T: FromStr<Err: Display>> Value for Vec<T> {
-    fn read(texts: &[Secret]) -> Result<Self, String> {
-        let read = |text: &Secret| {
-            text.as_str()
-                .parse()
-                .map_err(|error: T::Err| error.to_string())
-        };
+impl<T: FromStr<Err: Into<ParseError>>> Value for Vec<T> {
+    fn read(texts: &[Secret]) -> Result<Self, ParseError> {
+        let read = |text: &Secret| text.as_str().parse().map_err(Into::into);
         texts.iter().map(read).collect()
     }
 }
 
 impl Value for Tags {
-    fn read(texts: &[Secret]) -> Result<Self, String> {
+    fn read(texts: &[Secret]) -> Result<Self, ParseError> {
         let (pairs, _) = texts.as_chunks::<2>();
         let pairs = pairs
             .iter()

@@ -249,7 +249,7 @@ fn later_files_and_then_the_command_line_win() {
     assert_eq!(config.profile, Profile::Wan);
     assert_eq!(
         warnings,
-        ["role is deprecated: set the tag role=r2 instead"]
+        ["role is deprecated; use the tag role=r2 instead"]
     );
 }
 

@@ -68,7 +68,7 @@ fn unread_lines_are_kept_up_to_a_limit_and_then_counted() {
             let (_, count) = line.split_once("agent: Dropped ")?;
             let (count, rest) = count.split_once(' ')?;
             assert!(line.contains(level), "{line}");
-            assert!(rest.starts_with("log lines: standard output did not accept them"));
+            assert!(rest.starts_with("log lines: standard output was blocked"));
             count.parse::<u64>().ok()
         });
         let notices: Vec<u64> = notices.collect();

@@ -46,7 +46,8 @@ type News = Option<KeyCode>;
 pub(super) fn run(arguments: &Arguments) -> Result {
     let options = options(arguments)?;
     if !io::stdin().is_terminal() || !io::stdout().is_terminal() {
-        let hint = "`{program} members -watch` and `{program} monitor` write to files and pipes";
+        let hint =
+            "to write to a file or pipe, use `{program} members -watch` or `{program} monitor`";
         return fail(with_hint("`top` needs a terminal", Some(hint)));
     }
     let options = Options {

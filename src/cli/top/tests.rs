@@ -68,7 +68,8 @@ const OF_REFERENCE: [(&str, &str, &str); 5] = [
     ("serf", "event_queue", "0"),
     ("serf", "query_queue", "0"),
 ];
-const OF_OURS: [(&str, &str, &str); 7] = [
+const OF_OURS: [(&str, &str, &str); 8] = [
+    ("process", "version", "1.2.3"),
     ("rpc", "clients", "3"),
     ("rpc", "dropped", "7"),
     (
@@ -152,14 +153,14 @@ fn an_agent_of_the_reference_on_a_terminal_of_the_usual_size() {
     let (mut state, now) = state(Instant::now());
     let shown = draw(&mut state, now, 80, 24);
     let expected = "\
-n1 at 127.0.0.1:7373  health 0 (best)  runtime go1.19.8
+n1 at 127.0.0.1:7373  runtime go1.19.8  local health score 0
 members 4: 1 failed, 3 alive, 0 left  events 0.0/s  queries 0.0/s
 dropped: clients -, handlers -, gossip -  packets -/s in, -/s out
 queued: events 0, queries 0  clients -
 Members 1-4 of 4, by status─────────────────────────────────────────────────────
 NAME  ADDRESS        STATUS         RTT  TAGS
 n3    10.0.0.1:7946  failed     2.02 ms  role=db
-n1    10.0.0.1:7946  alive         here
+n1    10.0.0.1:7946  alive        local
 n2    10.0.0.1:7946  alive     12.32 ms  dc=east,role=web
 n4    10.0.0.1:7946  alive            -
 
@@ -210,6 +211,10 @@ fn our_agent_tells_more() {
         .apply_stats(start + Duration::from_secs(4), stats(&pairs));
     let shown = draw(&mut state, now, 100, 24);
     assert_eq!(
+        shown[0],
+        "n1 at 127.0.0.1:7373  serfling 1.2.3  local health score 0"
+    );
+    assert_eq!(
         shown[2],
         "dropped: clients 7, handlers 0, gossip 1  packets 7.5/s in, 0.0/s out"
     );
@@ -228,7 +233,7 @@ fn the_foot_tells_of_trouble_pause_and_filter() {
     state.live.apply_event(now, NOON, &query("late"));
     let shown = draw(&mut state, now, 80, 24);
     assert!(
-        shown[23].starts_with("paused, 1 since  filter \"WEB\"  q quit"),
+        shown[23].starts_with("paused (1 new)  filter \"WEB\"  q quit"),
         "{shown:?}"
     );
     assert!(
@@ -236,7 +241,7 @@ fn the_foot_tells_of_trouble_pause_and_filter() {
         "{shown:?}"
     );
     state.lost = Some("Connection refused".to_owned());
-    let foot = "Lost the agent, trying again: Connection refused";
+    let foot = "Connection lost, retrying: Connection refused";
     assert_eq!(draw(&mut state, now, 80, 24)[23], foot);
 }
 
@@ -246,7 +251,7 @@ fn an_agent_that_does_not_answer_is_said_in_the_first_line() {
     let fresh = draw(&mut state, now, 80, 24);
     for (width, height) in [(80, 24), (40, 6)] {
         let later = draw(&mut state, now + Duration::from_secs(11), width, height);
-        let said = "No answer for 11s from n1; this is the last known state";
+        let said = "No response from n1 for 11s; showing the last known state";
         assert_eq!(later[0], said[..said.len().min(width.into())].trim_end());
     }
     let later = draw(&mut state, now + Duration::from_secs(11), 80, 24);
@@ -265,7 +270,7 @@ fn an_agent_that_does_not_answer_is_said_in_the_first_line() {
     assert_eq!(shown[2], "n3: it is off");
     let beside = shown.iter().find(|line| line.starts_with("n3 "));
     assert!(
-        beside.is_some_and(|line| line.ends_with("it is off")),
+        beside.is_some_and(|line| line.ends_with("role=db")),
         "{shown:?}"
     );
     press(&mut state, "\n");
@@ -276,7 +281,7 @@ fn an_agent_that_does_not_answer_is_said_in_the_first_line() {
         "status    failed  Failed for: 1m15s, reported by n2"
     );
     assert!(
-        details.contains(&"why       it is off".to_owned()),
+        details.contains(&"cause     it is off".to_owned()),
         "{details:?}"
     );
 }

@@ -29,18 +29,19 @@ const KEYS: &str =
     "q quit  ? help  enter details  / filter  s sort  r reverse  p pause  tab events";
 /// Each line fits into 40 columns, border included.
 const HELP: &str = "\
-arrows  select; PgUp, PgDn by page
-Enter   details of the member
+Arrows  select (PgUp, PgDn: by page)
+Enter   show member details
 s       sort by status, name or RTT
 r       reverse the order
-/       filter: Enter keeps, Esc drops
-p       pause or go on
-Tab     scroll events, or members
+/       filter (Esc to clear)
+p       pause or resume
+Tab     switch members/events
+g, G    jump to first, last
 q       quit
-g, G    first, last (Home, End)
 
-RTT is estimated from the agent's node.
-- means that the agent reports nothing.";
+RTT is estimated from the local node.
+A health score of 0 is healthy.
+- means not reported by the agent.";
 
 /// Removes the colours, for users who have set NO_COLOR. Bold and dim text stays.
 pub(super) fn remove_colors(frame: &mut Frame<'_>) {
@@ -103,7 +104,7 @@ fn draw_silence(frame: &mut Frame<'_>, state: &State, silence: Duration) {
     let name = state.live.own_name().unwrap_or("the agent");
     let time = format_duration(Duration::from_secs(silence.as_secs()));
     let text = format!(
-        "No answer for {time} from {}; this is the last known state",
+        "No response from {} for {time}; showing the last known state",
         visible(name)
     );
     let first = area.rows().next().unwrap_or_default();
@@ -146,20 +147,24 @@ fn head(state: &State, height: u16) -> Vec<Line<'static>> {
     let rate = |rate: Option<f64>| rate.map_or_else(|| UNKNOWN.to_owned(), |it| format!("{it:.1}"));
     let [events, queries, packets_in, packets_out] = shown.rates().map(rate);
     let stat = |section, key| visible(shown.stat(section, key).unwrap_or(UNKNOWN));
-    let health = match &*stat("serf", "health_score") {
-        "0" => Span::styled("health 0 (best)", Color::Green),
-        score => Span::styled(format!("health {score} (0 is best)"), Color::Yellow),
+    // The score says nothing about other members, so a good one is not highlighted.
+    let score = stat("serf", "health_score");
+    let style = (score != "0").then(|| Style::from(Color::Yellow));
+    let version = match shown.stat("process", "version") {
+        Some(version) => format!("serfling {}", visible(version)),
+        None => format!("runtime {}", stat("runtime", "version")),
     };
     let first = vec![
         name,
-        format!(" at {}  ", visible(&state.address)).into(),
-        health,
-        // The version of Go, or of serfling.
-        format!("  runtime {}", stat("runtime", "version")).into(),
+        format!(" at {}  {version}  ", visible(&state.address)).into(),
+        Span::styled(
+            format!("local health score {score}"),
+            style.unwrap_or_default(),
+        ),
     ];
     let missing = match shown.stat("gossip", "snapshot_missing") {
         None | Some("0") => String::new(),
-        Some(missing) => format!(" ({} of the snapshot not found again)", visible(missing)),
+        Some(missing) => format!(" ({} not rejoined)", visible(missing)),
     };
     let second = vec![
         format!("members {}: ", shown.members.len()).into(),
@@ -214,17 +219,9 @@ fn draw_members(frame: &mut Frame<'_>, state: &State, area: Rect) {
     };
     let status =
         |row: &Row| Span::styled(row.member.status.as_str(), status_style(row.member.status));
-    let failures = Failure::all(&state.shown().stats);
-    // Why a member has failed is more urgent than its tags, which are in its details.
-    let about = |row: &Row| {
-        let failure = failures.get(&*row.member.name);
-        match failure.and_then(|failure| failure.failed_why.as_ref()) {
-            Some(why) => Span::styled(visible(why), Color::Red),
-            None => visible(&tags(&row.member)).into(),
-        }
-    };
+    let tags = |row: &Row| visible(&tags(&row.member)).into();
     let rtt = |row: &Row| match row.rtt {
-        _ if own == Some(&*row.member.name) => format!("{:>9}", "here").into(),
+        _ if own == Some(&*row.member.name) => format!("{:>9}", "local").into(),
         Some(rtt) => format!("{:>9}", milliseconds(rtt)).into(),
         None => format!("{UNKNOWN:>9}").into(),
     };
@@ -236,7 +233,7 @@ fn draw_members(frame: &mut Frame<'_>, state: &State, area: Rect) {
         }),
         ("STATUS ", 7, 0, &status),
         ("      RTT", 9, 32, &rtt),
-        ("TAGS", u16::MAX, 32, &about),
+        ("TAGS", u16::MAX, 32, &tags),
     ];
     let mut rest = area;
     rest.y += 1;
@@ -290,7 +287,7 @@ fn draw_details(frame: &mut Frame<'_>, state: &State, area: Rect, now: Instant) 
     let details = [
         ("address", member.socket_addr().to_string()),
         ("rtt", rtt.map_or_else(|| UNKNOWN.to_owned(), milliseconds)),
-        ("protocol", format!("{cur}, speaks {min} to {max}")),
+        ("protocol", format!("{cur} (supports {min} to {max})")),
     ];
     let heads = std::iter::once("tags").chain(std::iter::repeat(""));
     let tags = heads.zip(member.tags.iter());
@@ -299,7 +296,7 @@ fn draw_details(frame: &mut Frame<'_>, state: &State, area: Rect, now: Instant) 
     let status = Span::styled(member.status.as_str(), status_style(member.status));
     let mut lines: Vec<Line<'_>> =
         vec![vec![label("status"), status, visible(&failure).into()].into()];
-    let why = why.map(|why| ("why", why));
+    let why = why.map(|why| ("cause", why));
     let details = why.into_iter().chain(details).chain(tags);
     lines.extend(details.map(|(head, text)| vec![label(head), visible(&text).into()].into()));
     let of_member = |line: &&LogLine| {
@@ -351,7 +348,7 @@ fn log_line(line: &LogLine, now: Instant) -> Line<'static> {
 
 fn foot(state: &State) -> Line<'static> {
     if let Some(why) = &state.lost {
-        let text = format!("Lost the agent, trying again: {}", visible(why));
+        let text = format!("Connection lost, retrying: {}", visible(why));
         return Line::styled(text, Style::from(Color::Red).add_modifier(Modifier::BOLD));
     }
     if state.is_typing {
@@ -359,7 +356,7 @@ fn foot(state: &State) -> Line<'static> {
     }
     let mut spans = Vec::new();
     if let Some(missed) = state.missed() {
-        let text = format!("paused, {missed} since  ");
+        let text = format!("paused ({missed} new)  ");
         spans.push(Span::styled(text, Color::Yellow));
     }
     if !state.filter.is_empty() {

@@ -100,7 +100,9 @@ impl Seen {
             } else {
                 list(&relays, NAMES_MAX)
             };
-            text.push_str(&format!(", none through {relays}"));
+            text.push_str(&format!(
+                ", no response to indirect probes through {relays}"
+            ));
         }
         text.push_str(&self.then);
         if self.count > 1 {
@@ -149,7 +151,7 @@ fn words(from: &str, note: &Note) -> Seen {
     match note {
         Note::Late(millis) => {
             let seconds = f64::from(*millis) / 1000.0;
-            by(from, 0, &format!("was held up for {seconds:.1} s"))
+            by(from, 0, &format!("stalled for {seconds:.1} s"))
         }
         Note::Probed(probe) => Seen {
             then: match probe.answer {
@@ -158,58 +160,72 @@ fn words(from: &str, note: &Note) -> Seen {
             },
             ..by(from, 1, probed(probe))
         },
-        Note::Direct(_) => by(from, 1, "probed it: a direct answer again"),
+        Note::Direct(_) => by(from, 1, "probed the node: direct probes work again"),
         Note::Stream(tcp) => by(
             from,
             1,
-            &format!("tried to compare states: {}", over_tcp(*tcp)),
+            &format!("attempted a push/pull sync: {}", over_tcp(*tcp)),
         ),
-        Note::Heard(ip) => by(from, 1, &format!("got pings from it, from {ip}")),
-        Note::Mistaken => by(from, 1, "got pings for it, so it has its address"),
+        Note::Heard(ip) => by(
+            from,
+            1,
+            &format!("received pings from the node, sent from {ip}"),
+        ),
+        Note::Mistaken => by(
+            from,
+            1,
+            "received pings addressed to the node, so both use the same address",
+        ),
         Note::Claimed(both) => itself(
             1,
-            format!("agents at {} and {} had its name", both.0, both.1),
+            format!(
+                "agents at {} and {} claimed the node's name",
+                both.0, both.1
+            ),
         ),
-        Note::Suspected(by_whom, _) => by(by_whom, 2, "suspected it"),
+        Note::Suspected(by_whom, _) => by(by_whom, 2, "marked the node as suspect"),
         Note::Unanswered(is_heard) => {
             let what = if *is_heard {
-                "got no answer from anybody, though pings arrived"
+                "received pings, but no responses from any member"
             } else {
-                "got no answer from anybody"
+                "received no responses from any member"
             };
             by(from, 1, what)
         }
-        Note::Refuted => itself(3, "it refuted the suspicion".to_owned()),
-        Note::Moved(both) => itself(3, format!("it moved from {} to {}", both.0, both.1)),
-        Note::Failed(Some(by_whom)) => by(by_whom, 4, "declared it failed"),
-        Note::Failed(None) => itself(4, "it failed".to_owned()),
-        Note::Left => itself(4, "it left".to_owned()),
-        Note::RemovedHere => by(from, 4, "was told to remove it (force-leave)"),
-        Note::Removed => itself(5, "it was removed".to_owned()),
-        Note::Joined(_) => itself(6, "it said that it has joined".to_owned()),
-        Note::Returned => itself(6, "it was back".to_owned()),
+        Note::Refuted => itself(3, "the node refuted the suspicion".to_owned()),
+        Note::Moved(both) => itself(
+            3,
+            format!("the node's address changed from {} to {}", both.0, both.1),
+        ),
+        Note::Failed(Some(by_whom)) => by(by_whom, 4, "declared the node failed"),
+        Note::Failed(None) => itself(4, "the node failed".to_owned()),
+        Note::Left => itself(4, "the node left".to_owned()),
+        Note::RemovedHere => by(from, 4, "ran force-leave for the node"),
+        Note::Removed => itself(5, "the node was removed".to_owned()),
+        Note::Joined(_) => itself(6, "the node announced that it had joined".to_owned()),
+        Note::Returned => itself(6, "the node recovered".to_owned()),
     }
 }
 
 const fn probed(probe: &HardProbe) -> &'static str {
     match probe.answer {
-        _ if probe.packet_bytes == 0 => "probed it: the packet could not be sent",
-        Answer::None => "probed it: no answer",
-        Answer::Late => "probed it: a late answer",
-        Answer::Relayed => "probed it: an answer only through another member",
-        Answer::Tcp => "probed it: an answer only over TCP",
+        _ if probe.packet_bytes == 0 => "probed the node: the packet could not be sent",
+        Answer::None => "probed the node: no direct response",
+        Answer::Late => "probed the node: late response",
+        Answer::Relayed => "probed the node: response to an indirect probe only",
+        Answer::Tcp => "probed the node: response over TCP only",
     }
 }
 
 const fn over_tcp(tcp: Tcp) -> &'static str {
     match tcp {
-        Tcp::Untried => "no attempt over TCP",
-        Tcp::Answered => "an answer over TCP",
+        Tcp::Untried => "TCP not attempted",
+        Tcp::Answered => "response over TCP",
         Tcp::Refused => "TCP connection refused",
-        Tcp::NoConnection => "no TCP connection",
-        Tcp::Mute => "a TCP connection without an answer",
-        Tcp::Closed => "TCP connection closed without an answer",
-        Tcp::OtherKey => "an answer over TCP with another key or label",
-        Tcp::Refuses => "a refusal over TCP",
+        Tcp::NoConnection => "TCP connection failed",
+        Tcp::Mute => "TCP connected but no response",
+        Tcp::Closed => "TCP connection closed without a response",
+        Tcp::OtherKey => "TCP response with a different encryption key or label",
+        Tcp::Refuses => "rejected by the agent over TCP",
     }
 }

@@ -52,8 +52,8 @@ pub(super) struct Report {
     failures: u32,
     evidence: Vec<Event>,
     /// The members that told something, and those that are alive and did not.
-    told_by: Vec<String>,
-    not_told_by: Vec<String>,
+    reported_by: Vec<String>,
+    not_reported_by: Vec<String>,
     #[serde(skip)]
     pub(super) is_gone: bool,
     #[serde(skip)]
@@ -72,9 +72,10 @@ impl Report {
     ) -> Self {
         let known = members.iter().find(|member| *member.name == *name);
         let verdict = judge(name, accounts);
-        let told_by: Vec<String> = accounts.iter().map(|it| it.from.clone()).collect();
+        let reported_by: Vec<String> = accounts.iter().map(|it| it.from.clone()).collect();
         let is_mute = |member: &&Member| {
-            member.status == MemberStatus::Alive && !told_by.iter().any(|by| **by == *member.name)
+            member.status == MemberStatus::Alive
+                && !reported_by.iter().any(|by| **by == *member.name)
         };
         let mute = members.iter().filter(is_mute);
         let flaps = accounts.iter().map(|it| it.failures).max();
@@ -87,8 +88,8 @@ impl Report {
             check: verdict.advice().map(fill),
             failures: flaps.map_or(0, |(count, _)| count),
             evidence: evidence(accounts, now),
-            not_told_by: mute.map(|member| member.name.to_string()).collect(),
-            told_by,
+            not_reported_by: mute.map(|member| member.name.to_string()).collect(),
+            reported_by,
             is_gone: is_gone(name, accounts),
             gone_since: latest(accounts, |note| matches!(note, Note::Failed(_))),
             judged: verdict,
@@ -119,11 +120,11 @@ impl Report {
         lines.extend((!self.evidence.is_empty()).then(String::new));
         let events = self.evidence.iter();
         lines.extend(events.map(|event| format!("  {}  {}", event.time, line(&event.text))));
-        if !self.not_told_by.is_empty() {
-            let names = some_names(self.not_told_by.iter().map(String::as_str));
+        if !self.not_reported_by.is_empty() {
+            let names = some_names(self.not_reported_by.iter().map(String::as_str));
             lines.push(String::new());
             lines.push(format!(
-                "Nothing from {names}: Serf's own agents can't tell, and answers can get lost."
+                "No report from {names}. Serf agents do not record failure causes, and responses can be lost."
             ));
         }
         lines.join("\n")
@@ -155,7 +156,9 @@ fn state(name: &str, accounts: &[Account], verdict: &Verdict, now: &ZonedDateTim
         && let Some(since) = teller.is_alone_since()
     {
         let (node, since) = (short(&teller.from), time(now, since));
-        return format!("This node, {node}, reaches nobody since {since}.");
+        return format!(
+            "The local node, {node}, has been unable to reach any member since {since}."
+        );
     }
     let failed = latest(accounts, |note| matches!(note, Note::Failed(_)));
     let left = latest(accounts, |note| matches!(note, Note::Left | Note::Removed));
@@ -171,7 +174,7 @@ fn state(name: &str, accounts: &[Account], verdict: &Verdict, now: &ZonedDateTim
     let mut text = match (gone, returned) {
         (Some(gone), _) if is_gone => {
             let (at, ago) = (time(now, gone), span(gone));
-            format!("{name} {what} at {at}, {ago} ago, and is still gone.")
+            format!("{name} {what} at {at} ({ago} ago) and has not returned.")
         }
         _ if is_gone => match accounts
             .iter()
@@ -180,18 +183,18 @@ fn state(name: &str, accounts: &[Account], verdict: &Verdict, now: &ZonedDateTim
         {
             Some(teller) => {
                 let (from, since) = (short(&teller.from), time(now, teller.run.started));
-                format!("{name} has not come back since {from} was started at {since}.")
+                format!("{name} has not rejoined since {from} started at {since}.")
             }
-            None => format!("{name} is gone."),
+            None => format!("{name} has failed or left."),
         },
-        _ if is_silent(name, accounts) => format!("{name} does not answer now."),
+        _ if is_silent(name, accounts) => format!("{name} is not responding."),
         (Some(gone), Some(returned)) if returned < gone => {
             let (gone, returned) = (time(now, gone), time(now, returned));
-            format!("{name} is alive again since {returned}; it {what} at {gone}.")
+            format!("{name} {what} at {gone} and returned at {returned}.")
         }
         _ => match latest(accounts, Note::is_trouble).filter(|age| *age > SAME_TROUBLE) {
             Some(age) => format!(
-                "{name} is alive. The last trouble with it was at {}, {} ago.",
+                "{name} is alive. The most recent problem was at {} ({} ago).",
                 time(now, age),
                 span(age)
             ),
@@ -201,7 +204,7 @@ fn state(name: &str, accounts: &[Account], verdict: &Verdict, now: &ZonedDateTim
     let own = accounts.iter().find(|account| *account.from == *name);
     if let (Verdict::Restarted(_) | Verdict::Rebooted(_), Some(own)) = (verdict, own) {
         let since = time(now, own.run.started);
-        text.push_str(&format!(" Its agent runs since {since}."));
+        text.push_str(&format!(" The agent has been running since {since}."));
     }
     let flaps = accounts.iter().map(|it| it.failures).max();
     if let Some((count, first)) = flaps.filter(|(count, _)| *count >= FLAPPING) {
@@ -213,7 +216,7 @@ fn state(name: &str, accounts: &[Account], verdict: &Verdict, now: &ZonedDateTim
     let gone_for: Vec<&str> = gone_for.map(|account| &*account.from).collect();
     if !is_gone && !gone_for.is_empty() {
         let names = some_names(gone_for.into_iter());
-        text.push_str(&format!(" It has failed for {names}, but not for others."));
+        text.push_str(&format!(" Only some members consider it failed: {names}."));
     }
     text
 }
@@ -237,7 +240,7 @@ pub(super) fn grouped(reports: &[Report], now: &ZonedDateTime) -> Vec<String> {
                 let names: Vec<String> = group.iter().map(|it| it.node.clone()).collect();
                 let (names, since) = (list(&names, GROUP_NAMES_MAX), time(now, since));
                 let clause = first.judged.of_group();
-                let text = format!("{names} are gone since {since}. For each: {clause}.");
+                let text = format!("{names} have been down since {since}. In each case, {clause}.");
                 lines.push(line(&text).into_owned());
                 lines.extend(first.advice());
             }
@@ -299,18 +302,17 @@ mod tests {
     #[test]
     fn the_verdict_comes_first_and_the_evidence_in_order() {
         let expected = "\
-db failed at 05:46:18, 5s ago, and is still gone. Neither UDP nor TCP reached it: its machine was down or paused, or its network was cut.
-Check its power, cable and address, and firewalls on the way.
+db failed at 05:46:18 (5s ago) and has not returned. The node was unreachable over both UDP and TCP: its host was down, suspended or disconnected from the network.
+Check the host's power, network link and address, and any firewalls along the path.
 
-  05:46:14  n1 probed it: no answer, none through n2, no TCP connection
-  05:46:14  n1 suspected it
-  05:46:18  n1 declared it failed
+  05:46:14  n1 probed the node: no direct response, no response to indirect probes through n2, TCP connection failed
+  05:46:14  n1 marked the node as suspect
+  05:46:18  n1 declared the node failed
 
-Nothing from n2: Serf's own agents can't tell, and answers can get lost.";
+No report from n2. Serf agents do not record failure causes, and responses can be lost.";
         assert_eq!(report(&[account("n1", &["n2"])]), expected);
         let both = report(&[account("n1", &["n2"]), account("n2", &["n1", "n3"])]);
-        let line =
-            "  05:46:14  n1 and n2 probed it: no answer, none through n3, no TCP connection\n";
+        let line = "  05:46:14  n1 and n2 probed the node: no direct response, no response to indirect probes through n3, TCP connection failed\n";
         assert!(both.contains(line), "{both}");
     }
 
@@ -363,7 +365,7 @@ Nothing from n2: Serf's own agents can't tell, and answers can get lost.";
         let lines = grouped(&reports, &now);
         assert_eq!(lines.len(), 2, "{lines:?}");
         assert!(
-            lines[0].starts_with("n6, n7 and n8 are gone since "),
+            lines[0].starts_with("n6, n7 and n8 have been down since "),
             "{lines:?}"
         );
     }

@@ -104,12 +104,14 @@ impl Place {
             if let Some((target, owner)) = read_link(&folder, &step)? {
                 links += 1;
                 if links > LINKS_MAX {
-                    return Err(io::Error::other("too many links"));
+                    return Err(io::Error::other("too many levels of symbolic links"));
                 }
                 if !is_trusted(owner) {
                     let is_open = folder.metadata()?.mode() & ALL_WRITE != 0;
                     if is_open || guide.replace(owner).is_some_and(|other| other != owner) {
-                        return Err(refused("a link of another user leads there"));
+                        return Err(refused(
+                            "the path contains a symbolic link owned by another user",
+                        ));
                     }
                 }
                 steps.extend(self::steps(&target));
@@ -165,13 +167,13 @@ impl Place {
         let folder = self.folder.metadata()?;
         if folder.mode() & ALL_WRITE != 0 && !is_trusted(found.uid()) {
             return Err(refused(
-                "it belongs to another user, and everybody may write to its folder",
+                "the file is owned by another user and its directory is world-writable",
             ));
         }
         let is_private = is_trusted(folder.uid()) || folder.uid() == found.uid();
         if found.nlink() > 1 && !(is_private && folder.mode() & OTHERS_WRITE == 0) {
             return Err(refused(
-                "it has several names, and others may write to its folder",
+                "the file has multiple hard links and its directory is writable by other users",
             ));
         }
         Ok(())
@@ -179,7 +181,9 @@ impl Place {
 
     fn check_owner(&self, owner: u32) -> io::Result<()> {
         match self.guide {
-            Some(guide) if guide != owner => Err(refused("a link of another user leads there")),
+            Some(guide) if guide != owner => Err(refused(
+                "the path contains a symbolic link owned by another user",
+            )),
             _ => Ok(()),
         }
     }

@@ -51,7 +51,7 @@ pub(crate) fn read_all(file: File) -> io::Result<Vec<u8>> {
         }
         return Ok(bytes);
     }
-    let text = format!("it is larger than {FILE_BYTES_MAX} bytes");
+    let text = format!("the file is larger than {FILE_BYTES_MAX} bytes");
     Err(io::Error::new(io::ErrorKind::FileTooLarge, text))
 }
 
@@ -74,7 +74,7 @@ pub(crate) fn warning_if_public(path: &Path) -> Option<String> {
     let is_public = allows(&place, 0o004) && folders.all(|folder| allows(folder, 0o001));
     is_public.then(|| {
         let (shown, word) = (path.display(), shell_word(path));
-        format!("every user of this machine can read the keys in {shown}; run: chmod o-r {word}")
+        format!("{shown} contains secrets and is world-readable; run: chmod o-r {word}")
     })
 }
 
@@ -174,7 +174,7 @@ mod tests {
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);
         fs::write(&path, vec![b' '; FILE_BYTES_MAX as usize + 1]).unwrap();
         let error = read(&path).unwrap_err().to_string();
-        assert_eq!(error, "it is larger than 4194304 bytes");
+        assert_eq!(error, "the file is larger than 4194304 bytes");
         let missing = read(&folder.path().join("missing")).unwrap_err();
         assert_eq!(missing.kind(), io::ErrorKind::NotFound);
     }

@@ -293,13 +293,13 @@ impl<C: Cluster> Server<C> {
                 }
                 let id = self.node.accept(now, peer, *service);
                 if let Err(error) = self.clients.add(self.poll.registry(), socket, id) {
-                    debug!("agent.ipc: Client {peer} is closed: {error}");
+                    debug!("agent.ipc: Closing client {peer}: {error}");
                     self.node.handle_gone(now, id);
                 }
                 let clients = self.node.connections().count();
                 if clients == clients_max {
                     warn!(
-                        "agent.ipc: {clients} clients are connected and descriptors run out; new clients wait until others leave. Raise the limit (LimitNOFILE or ulimit -n)"
+                        "agent.ipc: Running out of file descriptors with {clients} clients connected; new clients must wait until others disconnect. Raise the limit (LimitNOFILE or ulimit -n)"
                     );
                 }
                 if clients > clients_max {

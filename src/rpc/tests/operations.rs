@@ -143,7 +143,7 @@ fn what_the_cluster_forgets_ends_for_the_client() {
     let answers = scene.values(id);
     assert_eq!(
         text(&answers[0], "Error"),
-        "timed out: the operation did not end within 30s"
+        "timed out: the operation did not complete within 30s"
     );
     assert_eq!(
         (number(&answers[1], "Num"), number(&answers[2], "Seq")),

@@ -39,7 +39,7 @@ fn changes_of_members_are_remembered() {
     // Nobody answers in this test.
     let run = Run::default();
     let verdict = judge("n2", &[Account { run, ..account }]);
-    assert_eq!(verdict, Verdict::Hearsay("n9".to_owned()));
+    assert_eq!(verdict, Verdict::Unconfirmed("n9".to_owned()));
     let remove = Operation::ForceLeave {
         node: "n2".to_owned(),
         prune: false,

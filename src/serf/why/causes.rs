@@ -11,98 +11,98 @@ use super::facts::Facts;
 use crate::gossip::diagnostics::journal::Note;
 use crate::serf::snapshot::LastRun;
 
-/// Why a member is or was in trouble.
+/// The diagnosed cause of a member's current or most recent problem.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// No member remembers any trouble.
-    Fine,
-    /// It left by itself.
+    /// No member has recorded a problem.
+    Healthy,
+    /// The node left gracefully.
     Left,
-    /// It was removed by a command, at this member if that is known.
+    /// The node was removed with `force-leave`, on the given member if known.
     Removed(Option<String>),
-    /// It has another address.
-    Moved(SocketAddr, SocketAddr),
-    /// Nodes at both addresses have its name.
-    NameShared(SocketAddr, SocketAddr),
-    /// This member has its address.
-    AddressTaken(String),
-    /// This member has its address too, and packets reach now one, now the other.
-    AddressShared(String),
-    /// It lives, but its packets come from this address instead of the one that it announces.
-    Elsewhere(IpAddr),
-    /// Its packets arrive, but it gets none.
-    Deaf,
-    /// Its key or label is another.
-    OtherKey,
-    /// Its agent refuses the other members.
-    Refuses,
-    /// Its machine runs, but no program listens.
-    Ended,
-    /// Its agent has started anew, as it says, and its last run ended so.
+    /// The node moved from the first address to the second.
+    AddressChanged(SocketAddr, SocketAddr),
+    /// Agents at both addresses use the node's name.
+    NameConflict(SocketAddr, SocketAddr),
+    /// The given member has taken over the node's address.
+    AddressReused(String),
+    /// The given member uses the node's address at the same time.
+    AddressConflict(String),
+    /// The node is alive, but its packets come from this address instead of the advertised one.
+    AddressMismatch(IpAddr),
+    /// The node sends packets but receives none.
+    InboundBlocked,
+    /// The node uses a different encryption key or label.
+    KeyMismatch,
+    /// The node's agent rejects the other members.
+    RejectsPeers,
+    /// The host is up, but nothing listens on the port.
+    AgentStopped,
+    /// The agent reports that it restarted, and how its previous run ended.
     Restarted(LastRun),
-    /// Its machine has booted, as it says, and the agent's last run ended so.
+    /// The agent reports that its host rebooted, and how its previous run ended.
     Rebooted(LastRun),
-    /// Something else answers at its address.
-    Stranger,
-    /// Its machine accepts connections, and its agent does not answer.
-    Hangs,
-    /// Its machine or its network is down.
+    /// Something other than the node responds at its address.
+    ForeignService,
+    /// The host accepts connections, but the agent does not respond.
+    Unresponsive,
+    /// The host or its network is down.
     Unreachable {
-        /// So many other members were silent at the same time.
+        /// Number of other members that were unreachable at the same time.
         together: u32,
-        /// What it says itself.
+        /// What the node itself reports.
         own: Witness,
     },
-    /// It knows no other member.
-    Alone,
-    /// These members reached hardly any other.
-    CutOff(Vec<String>),
-    /// Nobody answers these members. Tells whether pings reach them.
-    Unanswered(Vec<String>, bool),
-    /// These members had trouble with most others too, or were held up if that is set. No other member had any with this one.
-    Accuser(Vec<String>, bool),
-    /// Its agent was held up for so many milliseconds.
-    HeldUp(u32),
-    /// Only answers reach it.
-    AnswersOnly,
-    /// Only TCP gets through. `Some` tells whether packets from it arrive.
-    NoUdp(Option<bool>),
-    /// Only UDP gets through.
-    NoTcp,
-    /// Only small packets get through.
-    SmallOnly,
-    /// Some packets get lost.
-    Lossy,
-    /// It answers late.
-    Slow,
-    /// Packets between it and these members get lost. `Some` tells whether those from it arrive.
-    Detour(Vec<String>, Option<bool>),
-    /// Only this member said so, and can't tell why.
-    Hearsay(String),
-    /// One of these.
+    /// The node knows no other members.
+    NoPeers,
+    /// These members could reach almost no others.
+    MostlyIsolated(Vec<String>),
+    /// These members get no responses at all. The flag is set if they still receive pings.
+    Isolated(Vec<String>, bool),
+    /// Only these members had trouble reaching the node. They had trouble with most others too or, if the flag is set, stalled.
+    FaultyObserver(Vec<String>, bool),
+    /// The agent stalled for this many milliseconds.
+    Stalled(u32),
+    /// The node receives only replies to its own traffic.
+    RepliesOnly,
+    /// Only TCP works. Holds whether the node's own packets arrive, if known.
+    UdpBlocked(Option<bool>),
+    /// Only UDP works.
+    TcpBlocked,
+    /// Only small packets arrive.
+    LargePacketsDropped,
+    /// Some packets are lost.
+    PacketLoss,
+    /// The node responds late.
+    HighLatency,
+    /// Packets between the node and these members are lost. Holds whether the node's own packets arrive, if known.
+    BrokenPath(Vec<String>, Option<bool>),
+    /// The given member reported the failure, and no member has evidence of the cause.
+    Unconfirmed(String),
+    /// The evidence fits several causes.
     Either(Vec<Self>),
-    /// Some packets got lost, and it is too early to say which.
-    Early,
-    /// Its agent ran, but connections to it were refused.
-    Rejected,
-    /// It had trouble with most others, and no other member had any with it.
-    Others,
+    /// Some packets were lost, but too few to identify a pattern.
+    TooEarly,
+    /// The agent was running, but connections to it were refused.
+    ConnectionsRefused,
+    /// The node had trouble reaching most members, but no member had trouble reaching the node.
+    PeersFailing,
     /// The evidence fits no cause.
-    Unclear,
+    Inconclusive,
 }
 
-/// What a member that was silent says itself.
+/// What an unreachable node reports about itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Witness {
-    /// Nothing.
+    /// No report.
     Silent,
-    /// It ran all the time.
+    /// The agent was running the whole time.
     Ran,
-    /// It ran, and nobody answered it.
+    /// The agent was running and received no responses.
     Unanswered,
-    /// Nothing, and the only other member can't tell whose network it is.
+    /// No report, and the only other member cannot tell whose network failed.
     OneOfTwo,
-    /// Nothing, and others were silent at the same time.
+    /// No report, and other members were unreachable at the same time.
     OneOfSeveral,
 }
 
@@ -135,53 +135,53 @@ const fn row(
 /// All causes.
 #[rustfmt::skip]
 const TABLE: &[Row] = &[
-    //  cause                must have been seen                  can't have been seen
-    // Whoever tells has the trouble.
-    row(tellers_alone,       &[TellersAlone],                     &[]),
-    row(|_| Verdict::Alone,  &[NobodyElse],                       &[]),
-    row(accusers,            &[Accused],                          &[]),
-    row(most_gone,           &[MostGone],                         &[]),
-    // Somebody did it, or somebody else is there.
-    row(|_| Verdict::OtherKey, &[OtherKey],                       &[]),
-    row(|_| Verdict::Left,   &[Left],                             &[]),
-    row(removed,             &[Removed],                          &[]),
-    row(name_shared,         &[Claimed],                          &[]),
-    row(moved,               &[Moved],                            &[]),
-    row(address_taken,       &[Mistaken],                         &[Alternates]),
-    row(address_shared,      &[Mistaken, Alternates],             &[]),
-    row(elsewhere,           &[Elsewhere],                        &[]),
-    // It says so itself.
-    row(rebooted,            &[Rebooted],                         &[]),
-    row(restarted,           &[Restarted],                        &[]),
-    row(held_up,             &[HeldUp],                           &[]),
-    // It was silent.
-    row(|_| Verdict::Deaf,   &[Heard],                            &[]),
-    row(|_| Verdict::Unclear, &[Waking],                          &[]),
-    row(|_| Verdict::Ended,  &[Refused],                          &[Heard, Waking, Ran]),
-    row(|_| Verdict::Rejected, &[Refused, Ran],                   &[Waking]),
-    row(|_| Verdict::Stranger, &[Closed],                         &[Heard]),
-    row(|_| Verdict::Refuses, &[Refuses],                         &[]),
-    row(|_| Verdict::Hangs,  &[Mute],                             &[Heard, Waking, Unconnected, SmallArrive]),
-    row(|_| Verdict::Hangs,  &[Mute, LongGone],                   &[Heard, Waking, Unconnected]),
-    row(unreachable,         &[Unconnected],                      &[Heard, Waking, Mute, TellersCutOff, Early, SmallArrive]),
-    row(unreachable,         &[Unconnected, LongGone],            &[Heard, Waking, Mute, TellersCutOff]),
-    row(cut_off,             &[Unconnected, TellersCutOff],       &[Heard, Waking, Early]),
-    row(|_| Verdict::Lossy,  &[Back, SmallLost, SmallArrive],     &[Refused]),
-    row(|_| Verdict::Lossy,  &[Gone, SmallLost, SmallArrive],     &[Refused, Heard, LongGone]),
-    row(|_| Verdict::Lossy,  &[Mute, Unconnected],                &[SmallArrive, Heard]),
-    // It answers, but not as it should.
-    row(|_| Verdict::AnswersOnly, &[Present, Often, NoStreams, Content], &[]),
-    row(no_udp,              &[Present, TcpOnly],                 &[SmallArrive]),
-    row(detour,              &[Present, Relayed],                 &[SmallArrive, Content]),
-    row(|_| Verdict::SmallOnly, &[Present, LargeLost],            &[Silent, LargeArrive]),
-    row(|_| Verdict::NoTcp,  &[Present, NoStreams],               &[SmallLost, LargeLost]),
-    row(|_| Verdict::Lossy,  &[Present, Often, SmallArrive],      &[Stuck, Delayed, Content]),
-    row(|_| Verdict::Early,  &[Present, SmallLost],               &[Often, NoStreams, LargeLost, Refused, Delayed]),
-    row(|_| Verdict::Early,  &[Present, Often],                   &[SmallArrive, TcpOnly, Relayed, Delayed]),
-    row(|_| Verdict::Early,  &[Gone, Early, Unconnected],         &[Heard, Waking]),
-    row(|_| Verdict::Lossy,  &[Present, SmallLost, SmallArrive, LargeLost], &[Stuck, Delayed]),
-    row(|_| Verdict::Slow,   &[Present, Late],                    &[SmallLost, Delayed, LargeLost, NoStreams, Refused]),
-    row(held_up,             &[Present, Delayed],                 &[TcpOnly, Relayed, LargeLost, NoStreams]),
+    //  cause                             required facts                         contradicting facts
+    // The reporting members are the ones with the problem.
+    row(tellers_alone,                    &[TellersAlone],                       &[]),
+    row(|_| Verdict::NoPeers,             &[NobodyElse],                         &[]),
+    row(accusers,                         &[Accused],                            &[]),
+    row(most_gone,                        &[MostGone],                           &[]),
+    // An operator action, or a different node at the address.
+    row(|_| Verdict::KeyMismatch,         &[OtherKey],                           &[]),
+    row(|_| Verdict::Left,                &[Left],                               &[]),
+    row(removed,                          &[Removed],                            &[]),
+    row(name_shared,                      &[Claimed],                            &[]),
+    row(moved,                            &[Moved],                              &[]),
+    row(address_taken,                    &[Mistaken],                           &[Alternates]),
+    row(address_shared,                   &[Mistaken, Alternates],               &[]),
+    row(elsewhere,                        &[Elsewhere],                          &[]),
+    // The node reports the cause itself.
+    row(rebooted,                         &[Rebooted],                           &[]),
+    row(restarted,                        &[Restarted],                          &[]),
+    row(held_up,                          &[HeldUp],                             &[]),
+    // The node did not respond.
+    row(|_| Verdict::InboundBlocked,      &[Heard],                              &[]),
+    row(|_| Verdict::Inconclusive,        &[Waking],                             &[]),
+    row(|_| Verdict::AgentStopped,        &[Refused],                            &[Heard, Waking, Ran]),
+    row(|_| Verdict::ConnectionsRefused,  &[Refused, Ran],                       &[Waking]),
+    row(|_| Verdict::ForeignService,      &[Closed],                             &[Heard]),
+    row(|_| Verdict::RejectsPeers,        &[Refuses],                            &[]),
+    row(|_| Verdict::Unresponsive,        &[Mute],                               &[Heard, Waking, Unconnected, SmallArrive]),
+    row(|_| Verdict::Unresponsive,        &[Mute, LongGone],                     &[Heard, Waking, Unconnected]),
+    row(unreachable,                      &[Unconnected],                        &[Heard, Waking, Mute, TellersCutOff, Early, SmallArrive]),
+    row(unreachable,                      &[Unconnected, LongGone],              &[Heard, Waking, Mute, TellersCutOff]),
+    row(cut_off,                          &[Unconnected, TellersCutOff],         &[Heard, Waking, Early]),
+    row(|_| Verdict::PacketLoss,          &[Back, SmallLost, SmallArrive],       &[Refused]),
+    row(|_| Verdict::PacketLoss,          &[Gone, SmallLost, SmallArrive],       &[Refused, Heard, LongGone]),
+    row(|_| Verdict::PacketLoss,          &[Mute, Unconnected],                  &[SmallArrive, Heard]),
+    // The node responds, but connectivity is degraded.
+    row(|_| Verdict::RepliesOnly,         &[Present, Often, NoStreams, Content], &[]),
+    row(no_udp,                           &[Present, TcpOnly],                   &[SmallArrive]),
+    row(detour,                           &[Present, Relayed],                   &[SmallArrive, Content]),
+    row(|_| Verdict::LargePacketsDropped, &[Present, LargeLost],                 &[Silent, LargeArrive]),
+    row(|_| Verdict::TcpBlocked,          &[Present, NoStreams],                 &[SmallLost, LargeLost]),
+    row(|_| Verdict::PacketLoss,          &[Present, Often, SmallArrive],        &[Stuck, Delayed, Content]),
+    row(|_| Verdict::TooEarly,            &[Present, SmallLost],                 &[Often, NoStreams, LargeLost, Refused, Delayed]),
+    row(|_| Verdict::TooEarly,            &[Present, Often],                     &[SmallArrive, TcpOnly, Relayed, Delayed]),
+    row(|_| Verdict::TooEarly,            &[Gone, Early, Unconnected],           &[Heard, Waking]),
+    row(|_| Verdict::PacketLoss,          &[Present, SmallLost, SmallArrive, LargeLost], &[Stuck, Delayed]),
+    row(|_| Verdict::HighLatency,         &[Present, Late],                      &[SmallLost, Delayed, LargeLost, NoStreams, Refused]),
+    row(held_up,                          &[Present, Delayed],                   &[TcpOnly, Relayed, LargeLost, NoStreams]),
 ];
 
 /// Why the member of this name is in trouble, or was the last time.
@@ -207,7 +207,7 @@ pub(crate) fn judge(name: &str, accounts: &[Account]) -> Verdict {
 fn tellers_alone(facts: &Facts<'_>) -> Verdict {
     let who = facts.accounts.iter().map(|it| it.from.clone()).collect();
     let mut unanswered = facts.accounts.iter().filter_map(|it| it.run.unanswered);
-    Verdict::Unanswered(who, unanswered.any(|(_, is_heard)| is_heard))
+    Verdict::Isolated(who, unanswered.any(|(_, is_heard)| is_heard))
 }
 
 fn accusers(facts: &Facts<'_>) -> Verdict {
@@ -216,7 +216,7 @@ fn accusers(facts: &Facts<'_>) -> Verdict {
         .accounts
         .iter()
         .any(|it| it.run.held_up > 0 && who.contains(&it.from));
-    Verdict::Accuser(who, held_up)
+    Verdict::FaultyObserver(who, held_up)
 }
 
 fn removed(facts: &Facts<'_>) -> Verdict {
@@ -228,19 +228,19 @@ fn removed(facts: &Facts<'_>) -> Verdict {
 fn by_remark(facts: &Facts<'_>, verdict: impl Fn(&Account, &Note) -> Option<Verdict>) -> Verdict {
     let mut remarks = facts.remarks();
     let found = remarks.find_map(|(account, remark)| verdict(account, &remark.note));
-    found.unwrap_or(Verdict::Unclear)
+    found.unwrap_or(Verdict::Inconclusive)
 }
 
 fn name_shared(facts: &Facts<'_>) -> Verdict {
     by_remark(facts, |_, note| match note {
-        Note::Claimed(both) => Some(Verdict::NameShared(both.0, both.1)),
+        Note::Claimed(both) => Some(Verdict::NameConflict(both.0, both.1)),
         _ => None,
     })
 }
 
 fn moved(facts: &Facts<'_>) -> Verdict {
     by_remark(facts, |_, note| match note {
-        Note::Moved(both) => Some(Verdict::Moved(both.0, both.1)),
+        Note::Moved(both) => Some(Verdict::AddressChanged(both.0, both.1)),
         _ => None,
     })
 }
@@ -248,20 +248,22 @@ fn moved(facts: &Facts<'_>) -> Verdict {
 fn address_taken(facts: &Facts<'_>) -> Verdict {
     by_remark(facts, |account, note| {
         let is_it = *note == Note::Mistaken && account.from != facts.name;
-        is_it.then(|| Verdict::AddressTaken(account.from.clone()))
+        is_it.then(|| Verdict::AddressReused(account.from.clone()))
     })
 }
 
 fn address_shared(facts: &Facts<'_>) -> Verdict {
     match address_taken(facts) {
-        Verdict::AddressTaken(by) => Verdict::AddressShared(by),
+        Verdict::AddressReused(by) => Verdict::AddressConflict(by),
         other => other,
     }
 }
 
 fn elsewhere(facts: &Facts<'_>) -> Verdict {
     let heard = facts.heard();
-    heard.map_or(Verdict::Unclear, |(ip, _)| Verdict::Elsewhere(ip))
+    heard.map_or(Verdict::Inconclusive, |(ip, _)| {
+        Verdict::AddressMismatch(ip)
+    })
 }
 
 fn rebooted(facts: &Facts<'_>) -> Verdict {
@@ -273,7 +275,7 @@ fn restarted(facts: &Facts<'_>) -> Verdict {
 }
 
 fn held_up(facts: &Facts<'_>) -> Verdict {
-    Verdict::HeldUp(facts.delay().unwrap_or_default())
+    Verdict::Stalled(facts.delay().unwrap_or_default())
 }
 
 fn unreachable(facts: &Facts<'_>) -> Verdict {
@@ -297,20 +299,20 @@ fn is_one_of_two(facts: &Facts<'_>) -> bool {
 }
 
 fn cut_off(facts: &Facts<'_>) -> Verdict {
-    Verdict::CutOff(facts.tellers(|it| facts.is_witness(it)))
+    Verdict::MostlyIsolated(facts.tellers(|it| facts.is_witness(it)))
 }
 
 fn most_gone(facts: &Facts<'_>) -> Verdict {
     let who = facts.accounts.iter().map(|it| it.from.clone());
-    Verdict::CutOff(who.collect())
+    Verdict::MostlyIsolated(who.collect())
 }
 
 fn no_udp(facts: &Facts<'_>) -> Verdict {
-    Verdict::NoUdp(facts.hears())
+    Verdict::UdpBlocked(facts.hears())
 }
 
 fn detour(facts: &Facts<'_>) -> Verdict {
-    Verdict::Detour(facts.detour(), facts.hears())
+    Verdict::BrokenPath(facts.detour(), facts.hears())
 }
 
 fn no_cause(facts: &Facts<'_>) -> Verdict {
@@ -320,10 +322,10 @@ fn no_cause(facts: &Facts<'_>) -> Verdict {
     });
     let has_witness = !facts.tellers(|it| facts.is_witness(it)).is_empty();
     match said_by {
-        Some(from) if !has_witness => Verdict::Hearsay(from),
-        _ if facts.has(Gone) || has_witness => Verdict::Unclear,
-        _ if facts.own().is_some_and(Account::is_troubled) => Verdict::Others,
-        _ => Verdict::Fine,
+        Some(from) if !has_witness => Verdict::Unconfirmed(from),
+        _ if facts.has(Gone) || has_witness => Verdict::Inconclusive,
+        _ if facts.own().is_some_and(Account::is_troubled) => Verdict::PeersFailing,
+        _ => Verdict::Healthy,
     }
 }
 

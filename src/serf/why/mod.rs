@@ -222,7 +222,11 @@ fn describe_broken_paths(cx: &Context, room: usize) -> Option<Vec<u8>> {
 /// Why a member is gone or in trouble, as far as this node knows; `None` if it knows nothing.
 pub(super) fn own_verdict(cx: &Context, members: &MemberList, name: &str) -> Option<Verdict> {
     let verdict = judge(name, &[account(cx, members, name)]);
-    (!matches!(verdict, Verdict::Fine | Verdict::Early | Verdict::Unclear)).then_some(verdict)
+    (!matches!(
+        verdict,
+        Verdict::Healthy | Verdict::TooEarly | Verdict::Inconclusive
+    ))
+    .then_some(verdict)
 }
 
 /// Remembers that a member says so late that it has joined: it was started again, if it runs for less long than it is a member.

@@ -1,16 +1,16 @@
-//! The words for a [`Verdict`]: for people, what to check, and a name for programs.
+//! User-facing text for each [`Verdict`]: a description, troubleshooting advice, and a stable identifier for JSON output.
 
 use std::fmt;
 
 use super::causes::{Verdict, Witness};
 use crate::serf::snapshot::LastRun;
 
-/// Most names in a sentence.
+/// Maximum number of names listed in a sentence.
 pub(crate) const NAMES_MAX: usize = 8;
-/// Longer names are cut, in characters. Any machine with the cluster's key can invent some.
+/// Names are untrusted input, so they are truncated to this many characters.
 const NAME_CHARS_MAX: usize = 64;
 
-/// A name for a sentence.
+/// Truncates a name for display.
 pub(crate) fn short(name: &str) -> String {
     let mut chars = name.chars();
     let mut start: String = chars.by_ref().take(NAME_CHARS_MAX).collect();
@@ -20,7 +20,7 @@ pub(crate) fn short(name: &str) -> String {
     start
 }
 
-/// A list of names for a sentence, of which `max` are shown.
+/// Formats up to `max` names as "a, b and c".
 pub(crate) fn list(names: &[String], max: usize) -> String {
     let more = names.len().saturating_sub(max);
     let mut shown: Vec<String> = names.iter().take(max).map(|name| short(name)).collect();
@@ -38,132 +38,128 @@ fn seconds(millis: u32) -> String {
     format!("{:.1} s", f64::from(millis) / 1000.0)
 }
 
-/// A clause about the member, "it".
+/// A lowercase clause without a final period. "The node" is the member being diagnosed.
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Fine => f.write_str("no member that answers remembers any trouble with it"),
-            Self::Left => f.write_str("it left by itself: its agent was told to leave or to end"),
-            Self::Removed(Some(by)) => write!(f, "it was removed by force-leave at {}", short(by)),
-            Self::Removed(None) => f.write_str("it was removed by force-leave"),
-            Self::Moved(from, to) => write!(f, "it has moved from {from} to {to}"),
-            Self::NameShared(one, other) => {
-                write!(f, "two agents have its name, at {one} and at {other}")
+            Self::Healthy => f.write_str("no responding member has recorded a problem with the node"),
+            Self::Left => f.write_str("the node left gracefully: its agent was told to leave or shut down"),
+            Self::Removed(Some(by)) => write!(f, "the node was removed with force-leave on {}", short(by)),
+            Self::Removed(None) => f.write_str("the node was removed with force-leave"),
+            Self::AddressChanged(from, to) => write!(f, "the node's address changed from {from} to {to}"),
+            Self::NameConflict(one, other) => {
+                write!(f, "two agents are using this node name, at {one} and {other}")
             }
-            Self::AddressTaken(by) => write!(f, "its address belongs to {} now", short(by)),
-            Self::AddressShared(by) => write!(
+            Self::AddressReused(by) => write!(f, "the node's address now belongs to {}", short(by)),
+            Self::AddressConflict(by) => write!(
                 f,
-                "{} has its address too: packets reach now one, now the other",
+                "{} is using the same address, so packets reach either of the two nodes",
                 short(by)
             ),
-            Self::Elsewhere(ip) => write!(
+            Self::AddressMismatch(ip) => write!(
                 f,
-                "it runs, but its packets come from {ip} and not from the address that it announces"
+                "the node is running, but its packets come from {ip} instead of its advertised address"
             ),
-            Self::Deaf => f.write_str("it still sends packets, but those to it get lost"),
-            Self::OtherKey => {
-                f.write_str("an agent at its address had another encryption key or label")
+            Self::InboundBlocked => f.write_str("the node is still sending packets, but packets sent to it are lost"),
+            Self::KeyMismatch => {
+                f.write_str("the agent at the node's address uses a different encryption key or gossip label")
             }
-            Self::Refuses => f.write_str("its agent answered that it refuses other members"),
-            Self::Ended => f.write_str(
-                "its machine was up, but refused connections: its agent ended or crashed, or a firewall refuses them",
+            Self::RejectsPeers => f.write_str("the node's agent is rejecting other members"),
+            Self::AgentStopped => f.write_str(
+                "the host was up but refused connections: the agent stopped or crashed, or a firewall is rejecting them",
             ),
             Self::Restarted(last) => {
-                f.write_str("its agent was started again, ")?;
+                f.write_str("the agent restarted ")?;
                 f.write_str(match last {
-                    LastRun::Unknown => "and its machine ran all the time",
-                    LastRun::Ended => "after it had ended by itself or was told to",
-                    LastRun::Killed => "after it was killed or had crashed",
+                    LastRun::Unknown => "while its host stayed up",
+                    LastRun::Ended => "after a clean shutdown",
+                    LastRun::Killed => "after it crashed or was killed",
                 })
             }
             Self::Rebooted(last) => {
-                f.write_str("its machine was started again")?;
+                f.write_str("the host rebooted")?;
                 f.write_str(match last {
                     LastRun::Unknown => "",
-                    LastRun::Ended => ", after it was shut down properly",
-                    LastRun::Killed => ", and was not shut down properly: it lost power, crashed or was reset",
+                    LastRun::Ended => " after a clean shutdown",
+                    LastRun::Killed => " without a clean shutdown: it lost power, crashed or was reset",
                 })
             }
-            Self::Stranger => f.write_str("something else than this member answered at its address"),
-            Self::Hangs => f.write_str(
-                "its machine accepted connections, but its agent did not answer: it was stopped, hung or got no processor time, or another program has its port",
+            Self::ForeignService => f.write_str("a different service or node responded at the node's address"),
+            Self::Unresponsive => f.write_str(
+                "the host accepted connections but the agent did not respond: the agent was suspended, hung or starved of CPU, or another process is using its port",
             ),
             Self::Unreachable { together, own } => {
-                f.write_str("neither UDP nor TCP reached it: ")?;
+                f.write_str("the node was unreachable over both UDP and TCP: ")?;
                 f.write_str(match own {
-                    Witness::Silent => "its machine was down or paused, or its network was cut",
+                    Witness::Silent => "its host was down, suspended or disconnected from the network",
                     Witness::OneOfTwo => {
-                        "its machine was down or paused, or the network between the two was cut"
+                        "its host was down or suspended, or the network between the two nodes failed"
                     }
-                    Witness::OneOfSeveral => {
-                        "its machine was down or paused, or the network between it and here was cut"
-                    }
-                    Witness::Ran => "its machine was paused, or its network was cut",
-                    Witness::Unanswered => "its network was cut, while its agent ran",
+                    Witness::OneOfSeveral => "its host was down or suspended, or the network was partitioned",
+                    Witness::Ran => "its host was suspended or disconnected from the network",
+                    Witness::Unanswered => "the agent kept running, but its network connection was down",
                 })?;
                 match together {
                     0 => Ok(()),
-                    1 => f.write_str(", and another member was silent at the same time"),
-                    more => write!(f, ", and {more} other members were silent at the same time"),
+                    1 => f.write_str("; one other member was unreachable at the same time"),
+                    more => write!(f, "; {more} other members were unreachable at the same time"),
                 }
             }
-            Self::Alone => f.write_str("it knows no other member"),
-            Self::CutOff(who) => write!(
+            Self::NoPeers => f.write_str("the node does not know any other members"),
+            Self::MostlyIsolated(who) => write!(
                 f,
-                "hardly any member was reached by {}: the network there was cut, or most members were down",
+                "{} could reach almost no other members: either the network failed there, or most members were down",
                 list(who, NAMES_MAX)
             ),
-            Self::Unanswered(who, false) => write!(
+            Self::Isolated(who, false) => write!(
                 f,
-                "nobody answers {}: the network there is cut, or all other members are down",
+                "no member is responding to {}: either the network has failed there, or all other members are down",
                 list(who, NAMES_MAX)
             ),
-            Self::Unanswered(who, true) => write!(
+            Self::Isolated(who, true) => write!(
                 f,
-                "packets reach {}, but those from there get lost",
+                "{} can receive packets, but outgoing packets are lost",
                 list(who, NAMES_MAX)
             ),
-            Self::Accuser(who, true) => write!(
+            Self::FaultyObserver(who, true) => write!(
                 f,
-                "the trouble is at {}, held up at the time; the rest had none with this one",
+                "the problem lies with {}, which stalled at the time; no other member had trouble reaching the node",
                 list(who, NAMES_MAX)
             ),
-            Self::Accuser(who, false) => write!(
+            Self::FaultyObserver(who, false) => write!(
                 f,
-                "the trouble is at {}, which had it with most other members too; the rest had none with this one",
+                "the problem lies with {}, which also had trouble reaching most other members; no other member had trouble reaching the node",
                 list(who, NAMES_MAX)
             ),
-            Self::HeldUp(millis) => write!(
+            Self::Stalled(millis) => write!(
                 f,
-                "its agent was held up for up to {}: a paused machine, a stopped process or a busy processor",
+                "the agent stalled for up to {}: the host or process was suspended, or the CPU was overloaded",
                 seconds(*millis)
             ),
-            Self::NoUdp(hears) => {
-                f.write_str("only TCP gets through: ")?;
+            Self::UdpBlocked(hears) => {
+                f.write_str("only TCP works: ")?;
                 f.write_str(match hears {
-                    Some(true) => "UDP packets to it get lost",
-                    // Behind a NAT they may come from another address.
-                    Some(false) | None => "UDP packets get lost",
+                    Some(true) => "UDP packets sent to the node are lost",
+                    // Behind NAT, the node's packets may arrive from a different address.
+                    Some(false) | None => "UDP packets are lost",
                 })
             }
-            Self::AnswersOnly => f.write_str(
-                "only answers reach it: what others begin gets lost, as with a firewall that nobody told of them",
+            Self::RepliesOnly => f.write_str(
+                "the node receives only replies to its own traffic, which suggests a stateful firewall that blocks inbound connections",
             ),
-            Self::NoTcp => f.write_str("only UDP gets through: TCP connections to it fail"),
-            Self::SmallOnly => f.write_str("only small packets get through: large ones get lost"),
-            Self::Lossy => f.write_str("some packets to or from it get lost"),
-            Self::Slow => f.write_str("it answers late: its machine or the way to it is slow"),
-            Self::Detour(with, hears) => {
+            Self::TcpBlocked => f.write_str("only UDP works: TCP connections to the node fail"),
+            Self::LargePacketsDropped => f.write_str("small packets reach the node, but large packets are lost"),
+            Self::PacketLoss => f.write_str("there is packet loss to or from the node"),
+            Self::HighLatency => f.write_str("the node responds late: its host or the network path is slow"),
+            Self::BrokenPath(with, hears) => {
                 let with = list(with, NAMES_MAX);
                 match hears {
-                    Some(true) => write!(f, "packets from {with} to it get lost")?,
-                    Some(false) | None => write!(f, "packets between it and {with} get lost")?,
+                    Some(true) => write!(f, "packets from {with} to the node are lost")?,
+                    Some(false) | None => write!(f, "packets between the node and {with} are lost")?,
                 }
-                f.write_str("; by way of other members they arrive")
+                f.write_str(", but indirect probes through other members succeed")
             }
-            Self::Hearsay(from) => {
-                write!(f, "reported by {}, and why is not known", short(from))
-            }
+            Self::Unconfirmed(from) => write!(f, "reported by {}; the cause is unknown", short(from)),
             Self::Either(causes) => {
                 for (place, cause) in causes.iter().enumerate() {
                     f.write_str(if place == 0 { "either " } else { "; or " })?;
@@ -171,20 +167,20 @@ impl fmt::Display for Verdict {
                 }
                 Ok(())
             }
-            Self::Others => f.write_str(
-                "it had trouble with most other members, but none of those that answer had any with it",
+            Self::PeersFailing => f.write_str(
+                "the node had trouble reaching most other members, but no responding member had trouble reaching it",
             ),
-            Self::Early => f.write_str("packets to it got lost, but too few to say why"),
-            Self::Rejected => f.write_str(
-                "its agent ran, but connections to it were refused: by a firewall, or by another machine with its address",
+            Self::TooEarly => f.write_str("packets sent to the node were lost, but there is not enough evidence yet"),
+            Self::ConnectionsRefused => f.write_str(
+                "the agent was running, but connections were refused by a firewall or by another host with the same address",
             ),
-            Self::Unclear => f.write_str("it is unclear why"),
+            Self::Inconclusive => f.write_str("the cause is unknown"),
         }
     }
 }
 
 impl Verdict {
-    /// The same without what differs among members that failed together.
+    /// Removes the details that differ between members that failed together.
     pub(crate) fn of_group(&self) -> Self {
         match self {
             Self::Unreachable { .. } => Self::Unreachable {
@@ -195,106 +191,114 @@ impl Verdict {
         }
     }
 
-    /// Its name for programs.
+    /// The value of `cause` in JSON output.
     pub(crate) const fn name(&self) -> &'static str {
         match self {
-            Self::Fine => "fine",
+            Self::Healthy => "healthy",
             Self::Left => "left",
             Self::Removed(_) => "removed",
-            Self::Moved(..) => "moved",
-            Self::NameShared(..) => "name-shared",
-            Self::AddressTaken(_) => "address-taken",
-            Self::AddressShared(_) => "address-shared",
-            Self::Elsewhere(_) => "other-address",
-            Self::Deaf => "deaf",
-            Self::OtherKey => "other-key",
-            Self::Refuses => "agent-refuses",
-            Self::Ended | Self::Restarted(_) => "agent-ended",
-            Self::Rebooted(_) => "machine-rebooted",
-            Self::Stranger => "stranger",
-            Self::Hangs => "agent-hangs",
+            Self::AddressChanged(..) => "address-changed",
+            Self::NameConflict(..) => "name-conflict",
+            Self::AddressReused(_) => "address-reused",
+            Self::AddressConflict(_) => "address-conflict",
+            Self::AddressMismatch(_) => "address-mismatch",
+            Self::InboundBlocked => "inbound-blocked",
+            Self::KeyMismatch => "key-mismatch",
+            Self::RejectsPeers => "agent-rejects-peers",
+            Self::AgentStopped | Self::Restarted(_) => "agent-stopped",
+            Self::Rebooted(_) => "host-rebooted",
+            Self::ForeignService => "foreign-service",
+            Self::Unresponsive => "agent-unresponsive",
             Self::Unreachable { .. } => "unreachable",
-            Self::Alone => "alone",
-            Self::CutOff(_) | Self::Unanswered(..) => "cut-off",
-            Self::Accuser(..) => "accuser",
-            Self::HeldUp(_) => "held-up",
-            Self::NoUdp(_) => "no-udp",
-            Self::AnswersOnly => "answers-only",
-            Self::NoTcp => "no-tcp",
-            Self::SmallOnly => "small-packets-only",
-            Self::Lossy => "packet-loss",
-            Self::Slow => "slow",
-            Self::Detour(..) => "broken-path",
-            Self::Hearsay(_) => "hearsay",
-            Self::Rejected => "connections-refused",
-            Self::Either(_) | Self::Early | Self::Others | Self::Unclear => "unclear",
+            Self::NoPeers => "no-peers",
+            Self::MostlyIsolated(_) | Self::Isolated(..) => "isolated",
+            Self::FaultyObserver(..) => "faulty-observer",
+            Self::Stalled(_) => "stalled",
+            Self::UdpBlocked(_) => "udp-blocked",
+            Self::RepliesOnly => "replies-only",
+            Self::TcpBlocked => "tcp-blocked",
+            Self::LargePacketsDropped => "large-packets-dropped",
+            Self::PacketLoss => "packet-loss",
+            Self::HighLatency => "high-latency",
+            Self::BrokenPath(..) => "broken-path",
+            Self::Unconfirmed(_) => "unconfirmed",
+            Self::ConnectionsRefused => "connections-refused",
+            Self::Either(_) | Self::TooEarly | Self::PeersFailing | Self::Inconclusive => {
+                "inconclusive"
+            }
         }
     }
 
-    /// What to check: this follows the word "Check".
+    /// Troubleshooting advice, phrased to follow the word "Check".
     pub(crate) fn advice(&self) -> Option<&'static str> {
         Some(match self {
-            Self::Fine | Self::Moved(..) => return None,
-            Self::Left => "its agent's log, the service manager and the shell history there",
-            Self::Removed(_) => "whether it is to be back: then start its agent",
-            Self::NameShared(..) => "the names of both agents: each needs its own (-node)",
-            Self::AddressTaken(_) | Self::AddressShared(_) => {
-                "the addresses of both machines: each needs its own"
+            Self::Healthy | Self::AddressChanged(..) => return None,
+            Self::Left => "the agent's log, the service manager and the shell history on that host",
+            Self::Removed(_) => "whether the removal was intended; if not, restart the agent",
+            Self::NameConflict(..) => "that each agent has a unique name (-node)",
+            Self::AddressReused(_) | Self::AddressConflict(_) => {
+                "that each host has a unique address"
             }
-            Self::Elsewhere(_) => {
-                "for a NAT, and whether -advertise is the address that others see"
+            Self::AddressMismatch(_) => {
+                "for NAT, and that -advertise matches the address that other nodes see"
             }
-            Self::Deaf | Self::AnswersOnly => {
-                "the firewall of its machine: UDP and TCP must get in on the gossip port"
+            Self::InboundBlocked | Self::RepliesOnly => {
+                "that the host's firewall allows inbound UDP and TCP on the gossip port"
             }
-            Self::OtherKey => {
-                "its encrypt_key, keyring_file and gossip_label; `{program} keys -list` shows the cluster's keys"
+            Self::KeyMismatch => {
+                "the agent's encrypt_key, keyring_file and gossip_label; `{program} keys -list` shows the cluster's keys"
             }
-            Self::Refuses => "its gossip_allowed_cidrs and its log",
-            Self::Ended => {
-                "the end of its agent's log, and the system's log for a kill for lack of memory"
+            Self::RejectsPeers => "the agent's gossip_allowed_cidrs and its log",
+            Self::AgentStopped => {
+                "the end of the agent's log, and the system log for an out-of-memory kill"
             }
-            Self::Restarted(_) => {
-                "its agent's log, and the system's log for a kill for lack of memory"
+            Self::Restarted(_) => "the agent's log, and the system log for an out-of-memory kill",
+            Self::Rebooted(LastRun::Ended) => "who rebooted the host and why (`last -x`)",
+            Self::Rebooted(_) => {
+                "the host's power supply, and the system log from before the reboot"
             }
-            Self::Rebooted(LastRun::Ended) => "who rebooted it, and why: `last -x` there",
-            Self::Rebooted(_) => "its power, and the end of the system's log before it booted",
-            Self::Stranger => "whether its address was given to another machine or program",
-            Self::Hangs => {
-                "the load, memory and disks of its machine, and whether the process is stopped"
+            Self::ForeignService => "whether the address was reassigned to another host or service",
+            Self::Unresponsive => {
+                "the host's load, memory and disks, and whether the process is suspended"
             }
             Self::Unreachable {
                 own: Witness::Unanswered,
                 ..
-            } => "its cable and address, and firewalls on the way",
-            Self::Unreachable { .. } => "its power, cable and address, and firewalls on the way",
-            Self::Alone => {
-                "whether its -join or -retry-join names a member that runs, and whether both have the same key"
+            } => "the host's network link and address, and any firewalls along the path",
+            Self::Unreachable { .. } => {
+                "the host's power, network link and address, and any firewalls along the path"
             }
-            Self::CutOff(_) | Self::Unanswered(..) | Self::Accuser(..) => {
-                "the network and the load of the machines named here"
+            Self::NoPeers => {
+                "that -join or -retry-join points to a running member, and that both use the same encryption key"
             }
-            Self::HeldUp(_) => {
-                "the load of its machine, and its host for snapshots, migrations and suspension"
+            Self::MostlyIsolated(_) | Self::Isolated(..) | Self::FaultyObserver(..) => {
+                "the network and load on the hosts listed above"
             }
-            Self::NoUdp(_) => {
-                "firewalls and security groups: UDP must get through on the gossip port"
+            Self::Stalled(_) => {
+                "the host's load and, on a virtual machine, whether it was snapshotted, migrated or suspended"
             }
-            Self::NoTcp => "firewalls and security groups: TCP must get through on the gossip port",
-            Self::SmallOnly => {
-                "the MTU of tunnels and interfaces on the way, and firewalls that drop fragments or ICMP"
+            Self::UdpBlocked(_) => {
+                "that firewalls and security groups allow UDP on the gossip port"
             }
-            Self::Lossy => "cables, wireless links and overloaded links on the way to it",
-            Self::Slow => "the load of its machine, and the way to it",
-            Self::Detour(..) => "firewalls and routes between these machines, in both directions",
-            Self::Hearsay(_) => "the log of that member",
-            Self::Others => "the others: `{program} why` explains those that have failed",
-            Self::Early => "again in ten seconds",
-            Self::Rejected => {
-                "the firewall of its machine, and whether another one has its address"
+            Self::TcpBlocked => "that firewalls and security groups allow TCP on the gossip port",
+            Self::LargePacketsDropped => {
+                "the MTU of tunnels and interfaces along the path, and for firewalls that drop fragments or ICMP"
+            }
+            Self::PacketLoss => {
+                "for faulty cables, weak wireless links and congestion along the path"
+            }
+            Self::HighLatency => "the host's load and the network latency",
+            Self::BrokenPath(..) => "firewalls and routes between these hosts, in both directions",
+            Self::Unconfirmed(_) => "the log of that member",
+            Self::PeersFailing => {
+                "the other members; `{program} why` diagnoses those that have failed"
+            }
+            Self::TooEarly => "again in ten seconds",
+            Self::ConnectionsRefused => {
+                "the host's firewall, and whether another host has the same address"
             }
             Self::Either(causes) => return causes.iter().find_map(Self::advice),
-            Self::Unclear => "its agent's log, and ask again in some seconds",
+            Self::Inconclusive => "the agent's log, and try again in a few seconds",
         })
     }
 }

@@ -217,7 +217,7 @@ impl Connections {
         let mut groups = self.unauthenticated[first_group(service)..].iter_mut();
         if let Some(oldest) = groups.find_map(BTreeSet::pop_first) {
             self.counters.crowded_out += 1;
-            debug!(client = oldest.number(); "agent.ipc: Closing a connection without handshake and auth, to make room for another");
+            debug!(client = oldest.number(); "agent.ipc: Closing the oldest unauthenticated connection to make room for a new one");
             self.closing.push(oldest);
         }
     }
@@ -233,7 +233,7 @@ impl Connections {
         }
         if self.granted >= limit {
             self.counters.refused += 1;
-            warn!(client = id.number(); "agent.ipc: Refusing a client: {limit} clients are connected, the limit");
+            warn!(client = id.number(); "agent.ipc: Rejecting a client: the limit of {limit} connections is reached");
             return Err(TooManyClients { limit });
         }
         if let Some(session) = self.get_mut(id) {
@@ -334,7 +334,7 @@ impl Connections {
         self.resume_publishers();
         self.resume_with_memory();
         self.gone.push((id, session.pause));
-        debug!(client = id.number(); "agent.ipc: Client gone: {}", session.peer);
+        debug!(client = id.number(); "agent.ipc: Client disconnected: {}", session.peer);
     }
 
     /// Makes [`poll_close`](Self::poll_close) return the client.
@@ -414,7 +414,7 @@ impl Connections {
         };
         let Some(pulse) = session.pulse else {
             let (peer, limit) = (session.peer, self.config.handshake_timeout);
-            log!(level(session.service, Level::Warn), client = id.number(); "agent.ipc: Closing {peer}: no handshake and auth within {limit:?}");
+            log!(level(session.service, Level::Warn), client = id.number(); "agent.ipc: Closing {peer}: handshake and authentication not completed within {limit:?}");
             self.counters.handshake_timeouts += 1;
             return false;
         };

@@ -385,7 +385,7 @@ impl Connections {
                 return;
             }
             if let Some(session) = self.table.get_mut(id) {
-                debug!(client = id.number(); "agent.ipc: Closing {}: it makes no progress, and others need the memory", session.peer);
+                debug!(client = id.number(); "agent.ipc: Closing {}: the client is stalled and the memory limit is reached", session.peer);
                 session.outbox.clear(&mut self.shared);
                 session.inbox = Vec::new();
                 self.count_request(id, 0);

@@ -55,7 +55,7 @@ pub struct Budget {
 
 /// The request or query has used up its budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the expressions take too much work: use fewer or simpler ones")]
+#[error("the regular expressions are too expensive to evaluate; use fewer or simpler ones")]
 pub struct OverBudget;
 
 impl Budget {
@@ -284,7 +284,7 @@ pub enum ExpressionError {
     #[error("error parsing regexp: {0}")]
     Syntax(String),
     /// It becomes too large when it is compiled, alone or together with the others of its request.
-    #[error("expression too large: use fewer or shorter ones, and smaller counts")]
+    #[error("expression too large: use fewer or shorter expressions, or smaller repeat counts")]
     TooLarge,
 }
 

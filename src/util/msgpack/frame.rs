@@ -9,7 +9,7 @@
 
 /// The object is longer than the limit, in bytes, or declares to be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a MsgPack object of more than {0} bytes")]
+#[error("MessagePack object exceeds the limit of {0} bytes")]
 pub struct TooLong(pub usize);
 
 /// Finds the end of one object.

@@ -392,7 +392,7 @@ fn jobs_in_the_background_take_few_descriptors() {
         counter(&mut client, "started") == JOBS as u64 && counter(&mut client, "running") == 0
     });
     assert!(descriptors() >= before + 16);
-    assert_eq!(agent.log().matches("too many outputs open").count(), 1);
+    assert_eq!(agent.log().matches("holding output pipes open").count(), 1);
     // The gate stays open for jobs that have not come to it yet.
     let _open = gate.open().unwrap();
     let out = agent.folder().join("out");

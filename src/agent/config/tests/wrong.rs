@@ -19,20 +19,26 @@ fn a_file_that_cannot_be_read_is_named() {
     let spaces = " ".repeat(4 * 1024 * 1024 + 1);
     assert_eq!(
         self::error(&spaces),
-        "cannot read /0.json: it is larger than 4194304 bytes"
+        "cannot read /0.json: the file is larger than 4194304 bytes"
     );
 }
 
 #[test]
 fn errors_of_a_file_name_line_key_and_what_was_expected() {
     for (json, message) in [
-        ("", "/0.json:1: EOF while parsing a value"),
+        (
+            "",
+            "/0.json:1: the file is empty; an empty configuration is written as {}",
+        ),
         (
             "{\n \"bind\": \"x\"",
-            "/0.json:2: EOF while parsing an object",
+            "/0.json:2: invalid JSON: EOF while parsing an object",
         ),
-        ("{\n\n \"bind\" \"x\"}", "/0.json:3: expected `:`"),
-        ("[]", "/0.json:1: expected an object of settings"),
+        (
+            "{\n\n \"bind\" \"x\"}",
+            "/0.json:3: invalid JSON: expected `:`",
+        ),
+        ("[]", "/0.json:1: expected a JSON object"),
         (
             "{\"tags\": {\n\"port\": 80\n}}",
             "/0.json:1: expected a string for \"tags.port\"",
@@ -43,7 +49,7 @@ fn errors_of_a_file_name_line_key_and_what_was_expected() {
         ),
         (
             "{\"protocol\": \"4\"}",
-            "/0.json:1: expected a whole number for \"protocol\"",
+            "/0.json:1: expected an integer for \"protocol\"",
         ),
         (
             "{\"mdns\": {\"disable_ipv4\": \"yes\"}}",
@@ -55,11 +61,11 @@ fn errors_of_a_file_name_line_key_and_what_was_expected() {
         ),
         (
             "{\n\n\"retry_interval\": \"5\"\n}",
-            "/0.json:3: \"retry_interval\": invalid duration \"5\"; write it as 500ms, 30s or 1h30m",
+            "/0.json:3: \"retry_interval\": invalid duration \"5\"; use a number with a unit, such as 500ms, 30s or 1h30m",
         ),
         (
             "{\"handler_timeout\": \"-5s\"}",
-            "/0.json:1: \"handler_timeout\": invalid duration \"-5s\"; write it as 500ms, 30s or 1h30m",
+            "/0.json:1: \"handler_timeout\": invalid duration \"-5s\"; use a number with a unit, such as 500ms, 30s or 1h30m",
         ),
         (
             "{\"node_name\": \"a\",\n\"Node_Name\": \"b\"}",
@@ -71,24 +77,43 @@ fn errors_of_a_file_name_line_key_and_what_was_expected() {
 }
 
 #[test]
+fn files_that_are_not_plain_json_get_specific_errors() {
+    const NOT_JSON: &str = "the file must contain a JSON object; other formats";
+    for (text, message) in [
+        ("node_name: a\n", NOT_JSON),
+        ("# agent\n---\ntags:\n  role: web\n", NOT_JSON),
+        ("[tags]\nrole = \"web\"\n", NOT_JSON),
+        ("bind = \"a\"\n", NOT_JSON),
+        ("// agent\n{}", ":1: invalid JSON: comments are not allowed"),
+        ("{\n\"bind\": \"a\" # here\n}", ":2: invalid JSON: comments"),
+        ("{\"bind\": \"a\",}", "invalid JSON: trailing comma"),
+    ] {
+        assert!(error(text).contains(message), "{text:?}: {}", error(text));
+    }
+}
+
+#[test]
 fn every_mistake_in_a_file_is_told() {
     let text = "{\"bnd\": \"10.0.0.1\",\n\"retry_interval\": 5,\n\"mdns\": {\"x\": 1, \"disable_ipv4\": 1},\n\"protocol\": 9, \"node_name\": \"a\"}";
     let (_folder, paths) = files(&[text]);
     let (config, report) = Config::examine(Settings::default(), &paths, Pipes::Read);
     let problems: Vec<_> = report.problems.iter().map(ToString::to_string).collect();
     let parts = [
-        "0.json:1: unknown key \"bnd\"; did you mean \"bind\"?",
+        "0.json:1: unknown option \"bnd\"; did you mean \"bind\"?",
         "0.json:2: expected a duration",
         "0.json:3: expected true or false",
-        "0.json:3: unknown key \"mdns.x\"",
-        "protocol: 9 is not within 2 to 5",
+        "0.json:3: unknown option \"mdns.x\"",
+        "protocol: must be between 2 and 5, got 9",
     ];
     assert_eq!(problems.len(), parts.len(), "{problems:?}");
     for (problem, part) in problems.iter().zip(parts) {
         assert!(problem.contains(part), "{problem}");
     }
     assert_eq!(config.node_name, "a");
-    assert!(error(text).ends_with("did you mean \"bind\"?; -check lists 4 more"));
+    assert!(
+        error(text)
+            .ends_with("did you mean \"bind\"? (and 4 more; run with -check to list all errors)")
+    );
 }
 
 #[test]
@@ -104,6 +129,14 @@ fn an_unknown_key_is_answered_with_the_nearest_known_one() {
         ("snapshot", Some("snapshot_path")),
         ("retry-max", Some("retry_max_attempts")),
         ("disable_compression", Some("enable_compression")),
+        // Names from Consul and from Serf's Go library.
+        ("bind_addr", Some("bind")),
+        ("advertise_address", Some("advertise")),
+        ("rpc_port", Some("rpc_addr")),
+        ("snapshot_file", Some("snapshot_path")),
+        // Three edits from `dns_addr` and `log_json`, but unrelated.
+        ("join_addr", None),
+        ("log_file", None),
         ("unknown_directive", None),
     ] {
         let json = format!("{{\n{key:?}: {{\n}}}}");
@@ -111,16 +144,16 @@ fn an_unknown_key_is_answered_with_the_nearest_known_one() {
             suggestion.map_or_else(String::new, |key| format!("; did you mean \"{key}\"?"));
         assert_eq!(
             error(&json),
-            format!("/0.json:2: unknown key {key:?}{suggestion}")
+            format!("/0.json:2: unknown option {key:?}{suggestion}")
         );
     }
     assert_eq!(
         error(r#"{"mdns": {"iface": "x", "disable_ipv4": true}}"#),
-        r#"/0.json:1: unknown key "mdns.iface""#
+        r#"/0.json:1: unknown option "mdns.iface""#
     );
     assert_eq!(
         error(r#"{"mdns": {"disable_ip4": true}}"#),
-        r#"/0.json:1: unknown key "mdns.disable_ip4"; did you mean "mdns.disable_ipv4"?"#
+        r#"/0.json:1: unknown option "mdns.disable_ip4"; did you mean "mdns.disable_ipv4"?"#
     );
 }
 
@@ -129,53 +162,67 @@ fn values_that_make_no_sense_are_refused() {
     for (json, message) in [
         (
             r#"{"profile": "LAN"}"#,
-            "profile: \"LAN\" is not one of lan, wan, local, metered, fast",
+            "profile: must be one of lan, wan, local, metered, fast, got \"LAN\"",
         ),
         (
             r#"{"gossip_allowed_cidrs": ["10.0.0.0/8", "10.0.0.1"]}"#,
-            "gossip_allowed_cidrs: \"10.0.0.1\" is not a network; write it as 10.0.0.0/8 or fd00::/8, and a single host as \
-             10.0.0.1/32",
+            "gossip_allowed_cidrs: \"10.0.0.1\" is not a CIDR block; expected a network such as 10.0.0.0/8 or fd00::/8, or 10.0.0.1/32 for a single host",
         ),
         (
             r#"{"log_level": "loud"}"#,
-            "log_level: \"loud\" is none of trace, debug, info, warn, err",
+            "log_level: must be one of trace, debug, info, warn, err, got \"loud\"",
         ),
-        (r#"{"protocol": 9}"#, "protocol: 9 is not within 2 to 5"),
+        (
+            r#"{"protocol": 9}"#,
+            "protocol: must be between 2 and 5, got 9",
+        ),
         (
             r#"{"encrypt_key": "YWJj"}"#,
-            "encrypt_key: the key must have 16, 24 or 32 bytes, not 3",
+            "encrypt_key: the key must be 16, 24 or 32 bytes, got 3; generate one with `serfling keygen`",
         ),
         (
             r#"{"bind": "::1:22952"}"#,
-            "bind: too many colons in address \"::1:22952\"; write IPv6 with a port as [::1]:7946",
+            "bind: too many colons in address \"::1:22952\"; use host:port, or [::1]:7946 for IPv6",
         ),
         (
             r#"{"advertise": "a:b"}"#,
-            "advertise: invalid port \"b\" in address \"a:b\"; ports are 0 to 65535",
+            "advertise: invalid port \"b\" in address \"a:b\"; the port must be a number from 0 to 65535",
         ),
         (
             r#"{"advertise": ":5"}"#,
-            "advertise: write an address that other nodes can reach",
+            "advertise: the host is missing; specify an address that other nodes can reach",
+        ),
+        (
+            r#"{"bind": "7947"}"#,
+            "bind: address \"7947\" has no host; use host:port, such as 127.0.0.1:7947",
+        ),
+        (
+            r#"{"http_addr": "8080"}"#,
+            "http_addr: address \"8080\" has no host; use host:port, such as 127.0.0.1:8080",
+        ),
+        (
+            r#"{"rpc_addr": "http://a:7373"}"#,
+            "rpc_addr: \"http://a:7373\" is a URL, not an address; use host:port without a scheme or path",
         ),
         (
             r#"{"rpc_addr": "unix:"}"#,
-            "rpc_addr: address \"unix:\" has no path",
+            "rpc_addr: address \"unix:\" has no socket path",
         ),
         (
             r#"{"tags_file": "t", "tags": {"a": "b"}}"#,
-            "tags_file: it can't be combined with tags or role",
+            "tags_file: cannot be combined with tags or role",
         ),
         (
             r#"{"mdns": {"interface": "eth0"}}"#,
-            "mdns.interface: it needs discover",
+            "mdns.interface: requires the discover option",
         ),
         (
             r#"{"discover": "d", "mdns": {"disable_ipv4": true, "disable_ipv6": true}}"#,
-            "mdns: discover needs IPv4 or IPv6",
+            "mdns: discover requires IPv4 or IPv6, but both are disabled",
         ),
         (
             r#"{"validate_node_names": true, "node_name": "a b"}"#,
-            "node_name: \"a b\" is not 1 to 128 letters, digits, dashes and dots",
+            "node_name: \"a b\" must consist of 1 to 128 letters, digits, dashes and dots",
         ),
         (
             r#"{"event_handlers": ["a.sh", "bar:x=b.sh"]}"#,
@@ -185,7 +232,10 @@ fn values_that_make_no_sense_are_refused() {
     ] {
         assert_eq!(error(json), message, "{json}");
     }
-    assert!(error(r#"{"encrypt_key": "!"}"#).starts_with("encrypt_key: it is not valid base64: "));
+    assert!(
+        error(r#"{"encrypt_key": "!"}"#)
+            .ends_with("not valid base64; generate one with `serfling keygen`")
+    );
 }
 
 #[test]
@@ -193,7 +243,7 @@ fn odd_but_valid_values_cause_warnings() {
     for (json, expected) in [
         (
             r#"{"role": "web"}"#,
-            "role is deprecated: set the tag role=web instead",
+            "role is deprecated; use the tag role=web instead",
         ),
         (
             r#"{"retry_interval": "0.5s"}"#,
@@ -201,7 +251,7 @@ fn odd_but_valid_values_cause_warnings() {
         ),
         (
             r#"{"tombstone_timeout": "-5s"}"#,
-            "tombstone_timeout is not above zero: nodes are removed at once",
+            "tombstone_timeout is not positive, so nodes are removed immediately",
         ),
         (
             r#"{"syslog_facility": "LOCAL9"}"#,
@@ -209,7 +259,7 @@ fn odd_but_valid_values_cause_warnings() {
         ),
         (
             r#"{"statsd_addr": "127.0.0.1:x"}"#,
-            "statsd_addr: invalid port \"x\" in address \"127.0.0.1:x\"; ports are 0 to 65535; sending no metrics there",
+            "statsd_addr: invalid port \"x\" in address \"127.0.0.1:x\"; the port must be a number from 0 to 65535",
         ),
         (
             r#"{"rejoin_after_leave": true}"#,
@@ -217,15 +267,15 @@ fn odd_but_valid_values_cause_warnings() {
         ),
         (
             r#"{"advertise": "0.0.0.0"}"#,
-            "advertise: other nodes can't reach 0.0.0.0 or ::; announcing an address of this machine instead",
+            "advertise: other nodes cannot reach 0.0.0.0 or ::; advertising an address of this host instead",
         ),
         (
             r#"{"rpc_addr": "off", "rpc_addr_file": "/run/port"}"#,
-            "rpc_addr_file has no effect with rpc_addr off",
+            "rpc_addr_file has no effect because rpc_addr is off",
         ),
         (
             r#"{"query_size_limit": 1000000}"#,
-            "query_size_limit of 1000000 bytes does not fit into a datagram: using 65507",
+            "query_size_limit of 1000000 bytes does not fit in a UDP packet: using 65507",
         ),
         (
             r#"{"event_handlers": ["member-join="]}"#,
@@ -289,7 +339,7 @@ fn each_path_of_the_agent_leads_to_a_file_of_its_own() {
             let given =
                 format!(r#"{{"{first}": "{folder}/{one}", "{second}": "{folder}/{other}"}}"#);
             let said = load(&[&given]).err().map(|error| error.to_string());
-            let text = format!("{second}: {first} is the same file; each needs its own");
+            let text = format!("{second}: {first} refers to the same file; use a different path");
             assert_eq!(said, are_same.then_some(text), "{one}, {other}");
         }
     }
@@ -313,12 +363,12 @@ fn an_examination_goes_on_after_the_first_problem() {
     assert_eq!(
         problems,
         [
-            "/0.json:1: unknown key \"bogus\"",
-            "/3.json:1: EOF while parsing an object",
-            "profile: \"x\" is not one of lan, wan, local, metered, fast",
-            "protocol: 9 is not within 2 to 5",
-            "log_level: \"loud\" is none of trace, debug, info, warn, err",
-            "tags_file: it can't be combined with tags or role",
+            "/0.json:1: unknown option \"bogus\"",
+            "/3.json:1: invalid JSON: EOF while parsing an object",
+            "profile: must be one of lan, wan, local, metered, fast, got \"x\"",
+            "protocol: must be between 2 and 5, got 9",
+            "log_level: must be one of trace, debug, info, warn, err, got \"loud\"",
+            "tags_file: cannot be combined with tags or role",
         ]
     );
     assert_eq!(config.node_name, "a");

@@ -17,16 +17,19 @@ const CASES: &[(&str, &str)] = &[
     ("n1 failed: 9 silent down, 5 failed", "unreachable"),
     (
         "n1 failed: 9 silent down, 5 failed / n2 failed: 8 silent refused",
-        "agent-ended",
+        "agent-stopped",
     ),
-    ("n1 failed: 9 silent mute, 5 failed", "agent-hangs"),
-    ("n1 failed: 9 silent key, 5 failed", "other-key"),
-    ("n1 failed: 9 silent closed, 5 failed", "stranger"),
-    ("n1 failed: 9 silent refuses, 5 failed", "agent-refuses"),
+    ("n1 failed: 9 silent mute, 5 failed", "agent-unresponsive"),
+    ("n1 failed: 9 silent key, 5 failed", "key-mismatch"),
+    ("n1 failed: 9 silent closed, 5 failed", "foreign-service"),
+    (
+        "n1 failed: 9 silent refuses, 5 failed",
+        "agent-rejects-peers",
+    ),
     // The machine was off, and has started since; or the other way round.
     (
         "n1 failed: 99 silent down, 95 failed, 1 stream refused",
-        "agent-ended",
+        "agent-stopped",
     ),
     (
         "n1 failed: 99 silent refused, 95 failed, 1 stream down",
@@ -37,7 +40,7 @@ const CASES: &[(&str, &str)] = &[
         "n1 failed: 600 claimed, 500 stream refused, 9 silent down, 5 failed",
         "unreachable",
     ),
-    ("n1 failed!: 9 silent down, 5 failed", "cut-off"),
+    ("n1 failed!: 9 silent down, 5 failed", "isolated"),
     (
         "n1 failed!: 9 silent down, 5 failed / n2 failed: 8 silent down",
         "unreachable",
@@ -49,40 +52,46 @@ const CASES: &[(&str, &str)] = &[
     ),
     ("n1 left: 5 removed-here, 5 left", "removed"),
     ("n1 left: 99 left, 9 silent down, 5 failed", "unreachable"),
-    ("n1 failed: 9 silent down, 8 heard 3, 5 failed", "deaf"),
+    (
+        "n1 failed: 9 silent down, 8 heard 3, 5 failed",
+        "inbound-blocked",
+    ),
     // It was paused, and goes on: some know already that it is back.
-    ("n1 failed: 9 silent mute, 1 heard 3, 5 failed", "unclear"),
+    (
+        "n1 failed: 9 silent mute, 1 heard 3, 5 failed",
+        "inconclusive",
+    ),
     (
         "n1 alive: 9 silent mute, 5 failed, 0 back / n2 failed: 9 silent mute, 3 heard 3, 5 failed",
-        "agent-hangs",
+        "agent-unresponsive",
     ),
     // It was paused while others waited for an answer that came late.
     (
         "n1 failed: 99 silent mute, 98 late, 97 refuted, 96 heard 3, 90 failed, 1 stream mute x9",
-        "agent-hangs",
+        "agent-unresponsive",
     ),
     // It answered since it was heard, and has ended.
     (
         "n1 failed: 50 silent down, 49 heard 3, 48 refuted, 9 silent refused, 5 failed",
-        "agent-ended",
+        "agent-stopped",
     ),
     (
         "n1 failed: 9 silent down, 8 heard 9, 5 failed",
-        "other-address",
+        "address-mismatch",
     ),
     (
         "n1 failed: 9 silent closed, 5 failed / n2 failed: 9 mistaken",
-        "address-taken",
+        "address-reused",
     ),
-    ("n1 failed: 5 failed", "hearsay"),
-    ("n1 failed:", "unclear"),
+    ("n1 failed: 5 failed", "unconfirmed"),
+    ("n1 failed:", "inconclusive"),
     // Suspected: it may still answer.
-    ("n1 alive: 1 silent refused, 1 suspected", "agent-ended"),
-    ("n1 alive: 2 silent down x2, 1 suspected", "unclear"),
+    ("n1 alive: 1 silent refused, 1 suspected", "agent-stopped"),
+    ("n1 alive: 2 silent down x2, 1 suspected", "inconclusive"),
     // It is too early to tell, and then it is not.
     ("n1 alive: 2 silent down x4, 1 suspected", "unreachable"),
     // Others said how their connections ended.
-    ("n1 failed: 9 suspected refused, 5 failed", "agent-ended"),
+    ("n1 failed: 9 suspected refused, 5 failed", "agent-stopped"),
     ("n1 failed: 9 suspected down, 5 failed", "unreachable"),
     // It failed three hours ago, and its machine is up or down now.
     (
@@ -91,7 +100,7 @@ const CASES: &[(&str, &str)] = &[
     ),
     (
         "n1 failed: 10800 silent refused, 10790 failed, 2 stream refused x900",
-        "agent-ended",
+        "agent-stopped",
     ),
     (
         "n1 failed: 10800 relayed, 10795 silent down, 10790 failed, 2 stream down x9",
@@ -100,7 +109,7 @@ const CASES: &[(&str, &str)] = &[
     // Another cluster has its address.
     (
         "n1 failed: 50 silent refused, 45 failed, 5 stream closed x9",
-        "stranger",
+        "foreign-service",
     ),
     // Packets get lost until it seems to have failed.
     (
@@ -114,29 +123,29 @@ const CASES: &[(&str, &str)] = &[
     // Two machines have its address.
     (
         "n1 failed: 50 back, 9 silent closed, 5 failed / n2 failed: 60 mistaken x50",
-        "address-shared",
+        "address-conflict",
     ),
     (
         "n1 alive: 9 silent closed, 8 refuted / n2 alive: 7 mistaken / n3 alive:",
-        "address-shared",
+        "address-conflict",
     ),
     // Whoever tells has the trouble.
-    ("n1 failed! alone=9: 9 silent down, 5 failed", "cut-off"),
-    ("n1 alive alone=9: 3 silent down", "cut-off"),
-    ("n3 alive alone=9:", "cut-off"),
-    ("n1 alive!: / n3 alive!:", "cut-off"),
+    ("n1 failed! alone=9: 9 silent down, 5 failed", "isolated"),
+    ("n1 alive alone=9: 3 silent down", "isolated"),
+    ("n3 alive alone=9:", "isolated"),
+    ("n1 alive!: / n3 alive!:", "isolated"),
     // It is back, and says why.
     (
         "n1 alive: 50 silent down, 45 failed, 5 back / n3 alive started=8 booted=30:",
-        "machine-rebooted",
+        "host-rebooted",
     ),
     (
         "n1 alive: 50 silent refused, 45 failed, 5 back / n3 alive started=8 booted=30:",
-        "machine-rebooted",
+        "host-rebooted",
     ),
     (
         "n1 alive: 50 silent down, 45 failed, 5 back / n3 alive started=8 booted=9000:",
-        "agent-ended",
+        "agent-stopped",
     ),
     (
         "n1 alive: 50 silent down, 45 failed, 5 back / n3 alive: 8 unanswered",
@@ -158,20 +167,20 @@ const CASES: &[(&str, &str)] = &[
     // Nobody noticed that it was gone.
     (
         "n1 alive: 4 joined 60 / n3 alive started=5 booted=9000:",
-        "agent-ended",
+        "agent-stopped",
     ),
     (
         "n1 alive: 4 joined 60 / n3 alive started=5 booted=9:",
-        "machine-rebooted",
+        "host-rebooted",
     ),
     (
         "n1 alive: 4 joined 600 / n3 alive started=500 booted=9000:",
-        "fine",
+        "healthy",
     ),
     // It was started once, and the message took long.
     (
         "n1 alive: 4 joined 4 / n3 alive started=9 booted=9000:",
-        "fine",
+        "healthy",
     ),
     // It was paused for longer than it had run before.
     (
@@ -182,13 +191,16 @@ const CASES: &[(&str, &str)] = &[
     ("n1 alive: 50 silent down, 45 failed, 5 back", "unreachable"),
     (
         "n1 alive: 50 silent refused, 45 failed, 5 back",
-        "agent-ended",
+        "agent-stopped",
     ),
-    ("n1 alive: 50 silent mute, 45 failed, 5 back", "agent-hangs"),
+    (
+        "n1 alive: 50 silent mute, 45 failed, 5 back",
+        "agent-unresponsive",
+    ),
     // All others were paused.
     (
         "n1 alive! held=15: 9 silent mute / n2 alive! held=15: / n3 alive!: 9 suspected",
-        "accuser",
+        "faulty-observer",
     ),
     // It loses packets, and so accuses all others.
     (
@@ -200,95 +212,104 @@ const CASES: &[(&str, &str)] = &[
         "packet-loss",
     ),
     // Alive.
-    ("n1 alive:", "fine"),
-    ("n1 alive: / n3 alive:", "fine"),
-    ("n3 alive!:", "cut-off"),
-    ("n3 alive0:", "alone"),
+    ("n1 alive:", "healthy"),
+    ("n1 alive: / n3 alive:", "healthy"),
+    ("n3 alive!:", "isolated"),
+    ("n3 alive0:", "no-peers"),
     (
         "n1 alive: 9 silent mute, 5 refuted / n3 alive: 5 held-up, 9 suspected",
-        "held-up",
+        "stalled",
     ),
     (
         "n1 alive!: 9 silent down, 9 suspected / n2 alive: 9 suspected / n3 alive: 9 suspected",
-        "accuser",
+        "faulty-observer",
     ),
     (
         "n1 alive: 9 silent refused, 5 failed, 1 back / n3 alive started=2:",
-        "agent-ended",
+        "agent-stopped",
     ),
-    ("n1 alive: 9 suspected, 8 refuted / n3 alive:", "hearsay"),
+    (
+        "n1 alive: 9 suspected, 8 refuted / n3 alive:",
+        "unconfirmed",
+    ),
     // It was restarted so quickly that nobody declared it failed.
     (
         "n1 alive: 9 silent refused, 9 suspected, 8 refuted / n3 alive started=8:",
-        "agent-ended",
+        "agent-stopped",
     ),
     // A short pause does not explain lasting trouble.
-    ("n1 alive: 5 tcp x9 / n3 alive: 5 late-turn", "no-udp"),
+    ("n1 alive: 5 tcp x9 / n3 alive: 5 late-turn", "udp-blocked"),
     (
         "n1 alive: 5 relayed, 4 direct / n3 alive: 5 late-turn",
-        "held-up",
+        "stalled",
     ),
-    ("n1 alive: 5 tcp x6", "no-udp"),
+    ("n1 alive: 5 tcp x6", "udp-blocked"),
     (
         "n1 alive: 90 silent mute, 85 failed, 75 back, 5 tcp x9, 3 silent mute x4 / n3 alive:",
-        "no-udp",
+        "udp-blocked",
     ),
-    ("n1 alive: 5 tcp", "unclear"),
-    ("n1 alive: 5 tcp x4", "unclear"),
+    ("n1 alive: 5 tcp", "inconclusive"),
+    ("n1 alive: 5 tcp x4", "inconclusive"),
     ("n1 alive-: 5 relayed x8 / n2 alive:", "broken-path"),
-    ("n1 alive-: 5 relayed x7 / n2 alive:", "unclear"),
-    ("n1 alive: 5 relayed / n2 alive: 4 relayed", "unclear"),
-    ("n1 alive: 5 relayed x2, 4 direct", "unclear"),
+    ("n1 alive-: 5 relayed x7 / n2 alive:", "inconclusive"),
+    ("n1 alive: 5 relayed / n2 alive: 4 relayed", "inconclusive"),
+    ("n1 alive: 5 relayed x2, 4 direct", "inconclusive"),
     ("n1 alive: 5 relayed x4, 4 direct", "packet-loss"),
     (
         "n1 alive: 5 relayed x2, 4 silent down x2, 3 refuted",
         "packet-loss",
     ),
-    ("n1 alive: 5 large x2", "unclear"),
-    ("n1 alive: 5 large x2, 4 direct", "unclear"),
-    ("n1 alive: 5 large x2, 5 tcp x4", "no-udp"),
-    ("n1 alive: 5 large x2, 4 direct x4", "small-packets-only"),
+    ("n1 alive: 5 large x2", "inconclusive"),
+    ("n1 alive: 5 large x2, 4 direct", "inconclusive"),
+    ("n1 alive: 5 large x2, 5 tcp x4", "udp-blocked"),
+    ("n1 alive: 5 large x2, 4 direct x4", "large-packets-dropped"),
     (
         "n1 alive: 9 silent down, 5 relayed, 4 direct, 3 stream mute",
         "packet-loss",
     ),
-    ("n1 alive: 5 relayed, 4 direct, 3 stream mute", "unclear"),
+    (
+        "n1 alive: 5 relayed, 4 direct, 3 stream mute",
+        "inconclusive",
+    ),
     (
         "n1 alive: 5 relayed, 4 direct, 3 stream mute x2",
-        "small-packets-only",
+        "large-packets-dropped",
     ),
-    ("n1 alive: 3 stream mute", "small-packets-only"),
-    ("n1 alive: 5 stream down", "no-tcp"),
+    ("n1 alive: 3 stream mute", "large-packets-dropped"),
+    ("n1 alive: 5 stream down", "tcp-blocked"),
     // It has just ended, or was started again, and no probe has met it since.
-    ("n1 alive: 3 stream refused", "unclear"),
+    ("n1 alive: 3 stream refused", "inconclusive"),
     // One of Serf's agents does not say when it has started.
-    ("n1 alive: 12..3 stream refused x2", "unclear"),
-    ("n1 alive: 13..3 stream refused x2", "no-tcp"),
+    ("n1 alive: 12..3 stream refused x2", "inconclusive"),
+    ("n1 alive: 13..3 stream refused x2", "tcp-blocked"),
     (
         "n1 alive: 3 stream refused / n3 alive started=2:",
-        "unclear",
+        "inconclusive",
     ),
     (
         "n1 alive: 3 stream refused / n3 alive started=60:",
-        "no-tcp",
+        "tcp-blocked",
     ),
     (
         "n1 alive: 9 relayed x4, 8 direct, 7 stream down x2 / n3 alive:",
-        "answers-only",
+        "replies-only",
     ),
     // The processor was busy meanwhile.
-    ("n1 alive: 5 stream down / n2 alive: 9 late", "no-tcp"),
-    ("n1 alive: 5 late", "slow"),
+    ("n1 alive: 5 stream down / n2 alive: 9 late", "tcp-blocked"),
+    ("n1 alive: 5 late", "high-latency"),
     // The answers came after the ends of the probes.
     (
         "n1 alive: 9 silent down, 8 late, 8 refuted, 5 silent down, 4 late, 3 refuted",
-        "slow",
+        "high-latency",
     ),
-    ("n1 alive: 5 claimed", "name-shared"),
-    ("n1 alive: 6 claimed, 5 moved, 4 silent down", "moved"),
-    ("n1 alive: 50 moved, 5 tcp x6", "no-udp"),
-    ("n1 alive: 30 moved, 27 claimed x22", "moved"),
-    ("n1 alive: 30 moved, 5 claimed", "name-shared"),
+    ("n1 alive: 5 claimed", "name-conflict"),
+    (
+        "n1 alive: 6 claimed, 5 moved, 4 silent down",
+        "address-changed",
+    ),
+    ("n1 alive: 50 moved, 5 tcp x6", "udp-blocked"),
+    ("n1 alive: 30 moved, 27 claimed x22", "address-changed"),
+    ("n1 alive: 30 moved, 5 claimed", "name-conflict"),
 ];
 
 fn addr(last: u8) -> SocketAddr {
@@ -467,10 +488,16 @@ fn the_direction_is_told_if_it_is_known() {
     for (accounts, words) in [
         (
             "n1 alive-: 5 relayed x8",
-            "packets between it and n1 get lost",
+            "packets between the node and n1 are lost",
         ),
-        ("n1 alive+: 5 relayed x8", "packets from n1 to it get lost"),
-        ("n1 alive+: 5 tcp x6", "UDP packets to it get lost"),
+        (
+            "n1 alive+: 5 relayed x8",
+            "packets from n1 to the node are lost",
+        ),
+        (
+            "n1 alive+: 5 tcp x6",
+            "UDP packets sent to the node are lost",
+        ),
     ] {
         let verdict = judge("n3", &[account(accounts)]).to_string();
         assert!(verdict.contains(words), "{verdict}");
@@ -483,7 +510,7 @@ fn answers_that_arrive_apart_tell_of_the_same_time() {
     let late = account("n1 alive: 10 silent refused, 8 refuted");
     let first = account("n3 alive started=9 booted=9000:");
     let verdict = judge("n3", &[late.clone(), first.clone()]);
-    assert_eq!(verdict.name(), "agent-ended");
+    assert_eq!(verdict.name(), "agent-stopped");
     let verdict = judge("n3", &[late, first.aged(Duration::from_secs(4))]);
-    assert_ne!(verdict.name(), "agent-ended");
+    assert_ne!(verdict.name(), "agent-stopped");
 }

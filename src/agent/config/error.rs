@@ -1,0 +1,105 @@
+//! Errors in configuration values and files. The caller adds the option name, or the file name and line number.
+
+use std::fmt::Display;
+
+/// An invalid value for an option or flag.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ValueError {
+    /// The value is not a duration in Go's syntax, is negative, or is too long.
+    #[error("invalid duration {0:?}; use a number with a unit, such as 500ms, 30s or 1h30m")]
+    Duration(String),
+    /// The value is not a number in the allowed range.
+    #[error("must be between {min} and {max}, got {value}")]
+    OutOfRange {
+        /// The rejected value.
+        value: String,
+        /// The smallest allowed value.
+        min: String,
+        /// The largest allowed value.
+        max: String,
+    },
+    /// The value is not one of the allowed words.
+    #[error("must be one of {}, got {value:?}", .choices.replace('|', ", "))]
+    UnknownChoice {
+        /// The rejected value.
+        value: String,
+        /// The allowed words, separated by `|`.
+        choices: &'static str,
+    },
+    /// An encryption key is not valid base64. The message omits the key, which is a secret.
+    #[error("the key is not valid base64; generate one with `serfling keygen`")]
+    KeyEncoding,
+    /// An encryption key has the wrong length, in bytes.
+    #[error("the key must be 16, 24 or 32 bytes, got {0}; generate one with `serfling keygen`")]
+    KeyLength(usize),
+}
+
+impl ValueError {
+    pub(super) fn out_of_range(value: &str, min: impl Display, max: impl Display) -> Self {
+        Self::OutOfRange {
+            value: value.to_owned(),
+            min: min.to_string(),
+            max: max.to_string(),
+        }
+    }
+}
+
+/// An error in the contents of a configuration file.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FileError {
+    #[error("the file is empty; an empty configuration is written as {{}}")]
+    Empty,
+    #[error(
+        "the file must contain a JSON object; other formats, such as YAML, TOML and HCL, are not supported"
+    )]
+    NotJson,
+    #[error("invalid JSON: comments are not allowed")]
+    Comment,
+    #[error("invalid JSON: {}", without_position(.0))]
+    Syntax(serde_json::Error),
+    #[error("expected a JSON object")]
+    NotAnObject,
+    #[error("{0:?} is set twice")]
+    Duplicate(&'static str),
+    /// The message omits the value, which may be a secret.
+    #[error("expected {expected} for {option:?}")]
+    WrongType {
+        option: String,
+        expected: &'static str,
+    },
+    #[error("{option:?}: {source}")]
+    Value { option: String, source: ValueError },
+    #[error("unknown option {name:?}{}", .suggestion.map(|name| format!("; did you mean {name:?}?")).unwrap_or_default())]
+    UnknownOption {
+        name: String,
+        suggestion: Option<&'static str>,
+    },
+}
+
+impl FileError {
+    /// Explains why `text` failed to parse. The parser's own message is only useful if the author meant to write plain JSON.
+    pub(super) fn from_syntax(text: &str, error: serde_json::Error) -> Self {
+        let is_comment = |text: &str| {
+            ["#", "//", "/*"]
+                .iter()
+                .any(|start| text.starts_with(start))
+        };
+        let mut lines = text.lines().map(str::trim_start);
+        let first = lines.find(|line| !line.is_empty() && !is_comment(line));
+        let line = text.lines().nth(error.line().saturating_sub(1));
+        let at_error = line.and_then(|line| line.get(error.column().saturating_sub(1)..));
+        match first {
+            Some(first) if !first.starts_with('{') => Self::NotJson,
+            _ if at_error.is_some_and(is_comment) => Self::Comment,
+            None => Self::Empty,
+            Some(_) => Self::Syntax(error),
+        }
+    }
+}
+
+/// Formats a parser error without its position, which the caller prints in front of the message.
+fn without_position(error: &serde_json::Error) -> String {
+    let position = format!(" at line {} column {}", error.line(), error.column());
+    error.to_string().replace(&position, "")
+}

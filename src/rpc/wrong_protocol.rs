@@ -1,0 +1,46 @@
+//! Recognizes other protocols on the RPC port, so that the log says more than a MessagePack decoding error would.
+
+use crate::model::{NO_HTTP, is_http};
+
+/// What a client sent instead of an RPC request header.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(super) enum WrongProtocol {
+    #[error("received an HTTP request on the RPC port; HTTP is served on http_addr")]
+    Http,
+    #[error(
+        "received JSON on the RPC port, which speaks MessagePack; the JSON API is served on http_addr"
+    )]
+    Json,
+    #[error("received a TLS handshake on the RPC port, which does not support TLS")]
+    Tls,
+    #[error("received gossip on the RPC port; other nodes must join the gossip address (bind)")]
+    Gossip,
+    #[error("received plain text on the RPC port, which speaks MessagePack")]
+    Text,
+}
+
+impl WrongProtocol {
+    /// Identifies the protocol of bytes that failed to decode as a request header.
+    pub(super) fn detect(bytes: &[u8]) -> Option<Self> {
+        Some(match bytes {
+            _ if is_http(bytes) => Self::Http,
+            [b'{' | b'[', ..] => Self::Json,
+            [0x16, 0x03, ..] => Self::Tls,
+            // memberlist's message types: push/pull and compressed (followed by a map), encrypted, and labeled.
+            [6 | 9, 0x80..=0x8f, ..] | [10, 0, ..] | [244, _, ..] => Self::Gossip,
+            [b'\n' | b'\r' | b' '..=b'~', ..] => Self::Text,
+            _ => return None,
+        })
+    }
+
+    /// An error response that the client can read, if there is one in its protocol.
+    pub(super) const fn response(self) -> Option<&'static str> {
+        match self {
+            Self::Http => Some(NO_HTTP),
+            Self::Json => Some(
+                "{\"Error\":\"This port speaks MessagePack RPC, not JSON. The JSON API is served on the agent's http_addr.\"}\n",
+            ),
+            Self::Tls | Self::Gossip | Self::Text => None,
+        }
+    }
+}
