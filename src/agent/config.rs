@@ -156,6 +156,8 @@ impl Config {
 
     /// The profile's timing, with the timing options applied.
     pub fn timing(&self) -> Timing {
+        let profile = self.profile.timing();
+        let reconnect_interval = Some(self.reconnect_interval).filter(|time| !time.is_zero());
         Timing {
             probe_interval: self.probe_interval,
             probe_timeout: self.probe_timeout,
@@ -164,7 +166,8 @@ impl Config {
             gossip_nodes: self.gossip_nodes,
             retransmit_mult: self.retransmit_mult,
             push_pull_interval: self.push_pull_interval,
-            ..self.profile.timing()
+            reconnect_interval: reconnect_interval.unwrap_or(profile.reconnect_interval),
+            ..profile
         }
     }
 
@@ -183,6 +186,7 @@ impl Config {
             (self.probe_interval, self.probe_timeout) = (valid.probe_interval, valid.probe_timeout);
             self.gossip_interval = valid.gossip_interval;
             self.push_pull_interval = valid.push_pull_interval;
+            self.reconnect_interval = valid.reconnect_interval;
         } else if timing.gossip_interval > timing.suspicion_min(1) {
             let [interval, timeout] =
                 [timing.gossip_interval, timing.suspicion_min(1)].map(format_duration);

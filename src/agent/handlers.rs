@@ -1,16 +1,22 @@
-//! Event handlers: shell commands that run for events. This is the core, without processes and clock.
+//! Schedules event handlers, the shell commands that run for events and queries. This core has no processes and no clock.
 //!
-//! There is one queue, as in Serf: event by event, and for each event its handlers in the order of the
-//! configuration, one after the other. The queue waits for a command until it has ended and its output is closed, but no
-//! longer than the patience, and only a moment for jobs that it left in the background. Then it goes on beside them.
-//! Nothing else waits for handlers: streams get an event before the queue does.
+//! As in Serf, commands run one at a time: event by event, and for each event in the order of the configuration. A command counts as
+//! finished when it has exited and its output is closed; background jobs that keep the output open are waited for only briefly.
+//! Unlike in Serf, a slow command does not block everything else:
 //!
-//! [`Handlers::poll_command`] returns the commands to start and stop; their output and their end are passed in. If a
-//! handler succeeds, its output is the answer to the query.
+//! - After `max_delay`, other handlers proceed beside it.
+//! - A query starts beside it shortly before the query's deadline.
+//!
+//! Invariants: a command never runs concurrently with itself for user and member events, and receives them in order. The same holds
+//! for all handlers of queries with one name. Streams receive an event before the handlers do, and never wait for them.
+//!
+//! [`Handlers::poll_command`] returns the commands to start and stop, and the owner passes in their output and exit. The output of a
+//! successful query handler is the response.
 //!
 //! Source: hashicorp/serf, `cmd/serf/command/agent/event_handler.go` and `invoke.go`.
 
 mod invocation;
+mod queue;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -22,26 +28,28 @@ use signal_hook::consts::{SIGKILL, SIGTERM};
 pub use self::invocation::EventScript;
 pub(super) use self::invocation::child;
 pub(crate) use self::invocation::tags;
+use self::queue::{Candidate, Queue};
 use crate::model::{Event, HandlerFigures, Histogram, MemoryBudget, QueryId};
 use crate::reactor::ChildEvent;
 
-/// The log warns of a command that runs longer than this (Serf's `warnSlow`).
+/// A command that runs longer than this is logged as slow (Serf's `warnSlow`).
 const SLOW: Duration = Duration::from_secs(1);
-/// How long the queue waits for a command's output to close after its end. Most jobs in the background are over by then, and
-/// handlers see no difference from Serf.
-const LEFTOVERS_PATIENCE: Duration = Duration::from_millis(1500);
-/// The answer to a query leaves this long before the deadline, or when a quarter of the time is left.
+/// How long the next command waits for a command's output to close after its exit. Most background jobs finish by then, so handlers
+/// see no difference from Serf.
+const BACKGROUND_WAIT: Duration = Duration::from_millis(1500);
+/// A query stops waiting for other commands this long before its deadline, or halfway there if that is later.
+const QUERY_RESERVE: Duration = Duration::from_secs(2);
+/// The response to a query is sent this long before the deadline, or when a quarter of the time is left.
 const ANSWER_MARGIN: Duration = Duration::from_millis(500);
-/// Only the last bytes of a command's output are kept: this many (Serf's `maxBufSize`).
+/// Only this many bytes at the end of a command's output are kept (Serf's `maxBufSize`).
 pub const OUTPUT_BYTES_MAX: usize = 8 * 1024;
 /// This many bytes of a failed command's output are logged with the failure.
 const LOGGED_BYTES_MAX: usize = 512;
 /// Time between SIGTERM and SIGKILL.
 const GRACE: Duration = Duration::from_secs(5);
-/// Commands of one handler that may run at once because they outlast the patience. Further events wait for them, but not
-/// for the other handlers.
-const PARALLEL_MAX: usize = 8;
-/// Number of events that may wait. The oldest ones make room.
+/// Most concurrent runs of one command for queries with different names.
+const CONCURRENT_QUERIES_MAX: usize = 8;
+/// Most queued events and queries. Beyond this limit the oldest are dropped.
 const QUEUE_MAX: usize = 16_384;
 
 /// Something that the owner has to do.
@@ -67,14 +75,6 @@ pub enum HandlerCommand {
         /// The answer, or the reason why there is none.
         payload: Result<Vec<u8>, String>,
     },
-}
-
-/// An event whose handlers have not all started.
-#[derive(Debug)]
-struct Waiting {
-    event: Arc<Event>,
-    /// The commands that are still to start; `None` before the first, as a reload may change them.
-    commands: Option<VecDeque<Arc<str>>>,
 }
 
 /// A command that runs or has left jobs in the background.
@@ -128,20 +128,24 @@ enum Due {
 /// Event handlers.
 #[derive(Debug, Default)]
 pub struct Handlers {
-    /// How long the following events wait for a command.
-    patience: Duration,
+    /// Longest time that other handlers wait for a running command.
+    max_delay: Duration,
     /// Longest run of a command; `None` for no limit.
     timeout: Option<Duration>,
     /// In the order of the configuration.
     scripts: Vec<EventScript>,
-    queue: VecDeque<Waiting>,
-    queued_bytes: usize,
-    /// Limits `queued_bytes`.
+    /// User and member events.
+    events: Queue,
+    queries: Queue,
+    /// Limits the bytes in both queues.
     memory: MemoryBudget,
-    /// Number of events at the front that only wait for handlers with too many running commands.
-    blocked: usize,
-    /// The command for which the queue waits, and until when.
+    next_sequence: u64,
+    /// The sequence number of the latest event that has had its turn. Commands for earlier events have been overtaken.
+    latest_started: u64,
+    /// The job that the next command waits for, and until when.
     awaited: Option<(u64, Instant)>,
+    /// When the next query stops waiting for that job.
+    query_starts: Option<Instant>,
     jobs: BTreeMap<u64, Job>,
     next_job: u64,
     counters: HandlerFigures,
@@ -151,10 +155,11 @@ pub struct Handlers {
 }
 
 impl Handlers {
-    /// Creates the configured handlers.
-    pub fn new(scripts: &[EventScript], patience: Duration, timeout: Option<Duration>) -> Self {
+    /// Creates the configured handlers. Other handlers wait at most `max_delay` for a running command, which is killed after
+    /// `timeout`.
+    pub fn new(scripts: &[EventScript], max_delay: Duration, timeout: Option<Duration>) -> Self {
         Self {
-            patience,
+            max_delay,
             timeout,
             scripts: scripts.to_vec(),
             ..Self::default()
@@ -167,7 +172,7 @@ impl Handlers {
         Self { memory, ..self }
     }
 
-    /// Replaces the handlers. The new ones also get the events that wait.
+    /// Replaces the handlers. The new handlers also receive the queued events.
     pub fn set_scripts(&mut self, scripts: &[EventScript]) {
         self.scripts = scripts.to_vec();
     }
@@ -175,7 +180,7 @@ impl Handlers {
     /// The section `handlers` of `stats`.
     pub fn figures(&self) -> HandlerFigures {
         HandlerFigures {
-            queued: self.queue.len() as u64,
+            queued: self.queued() as u64,
             ..self.counters
         }
     }
@@ -185,86 +190,91 @@ impl Handlers {
         if !self.scripts.iter().any(|script| script.matches(&event)) {
             return;
         }
-        self.queued_bytes += bytes(&event);
-        self.queue.push_back(Waiting {
-            event: Arc::new(event),
-            commands: None,
-        });
-        while self.queue.len() > QUEUE_MAX || self.queued_bytes > self.memory.handler_queue_bytes()
-        {
-            self.take(0);
-            self.blocked = self.blocked.saturating_sub(1);
+        let sequence = self.next_sequence;
+        self.next_sequence += 1;
+        self.queue_for(&event).push(sequence, event);
+        while self.queued() > QUEUE_MAX || self.queued_bytes() > self.memory.handler_queue_bytes() {
+            let queues = [&mut self.events, &mut self.queries].into_iter();
+            if let Some(queue) = queues.min_by_key(|queue| queue.oldest().unwrap_or(u64::MAX)) {
+                queue.drop_oldest();
+            }
             self.counters.dropped += 1;
             error!(
                 "agent: Event handlers are too slow: dropped the oldest events, {} so far",
                 self.counters.dropped
             );
         }
-        self.go_on(now);
+        self.start_ready(now);
     }
 
-    /// Removes an event from the queue.
-    fn take(&mut self, place: usize) {
-        if let Some(waiting) = self.queue.remove(place) {
-            self.queued_bytes -= bytes(&waiting.event);
+    fn queued(&self) -> usize {
+        self.events.len() + self.queries.len()
+    }
+
+    const fn queued_bytes(&self) -> usize {
+        self.events.bytes() + self.queries.bytes()
+    }
+
+    const fn queue_for(&mut self, event: &Event) -> &mut Queue {
+        match event {
+            Event::Query(_) => &mut self.queries,
+            Event::Member(_) | Event::User(_) => &mut self.events,
         }
     }
 
-    /// Starts the next command, unless the queue still waits for the last one.
-    fn go_on(&mut self, now: Instant) {
-        while !self.queue.is_empty() {
-            if let Some((number, until)) = self.awaited {
-                if now < until {
+    /// Starts all commands that need not wait any longer.
+    fn start_ready(&mut self, now: Instant) {
+        while self.queued() > 0 {
+            self.expire_wait(now);
+            let jobs = &self.jobs;
+            let is_busy = |command: &str, event: &Event| is_busy(jobs, command, event);
+            let query = self.queries.peek(&self.scripts, is_busy);
+            if self.awaited.is_some() {
+                let Some(query) = query else { break };
+                let starts = query_start(now, &query.event);
+                let starts = self.query_starts.map_or(starts, |at| at.min(starts));
+                if now < starts {
+                    self.query_starts = Some(starts);
                     return;
                 }
-                self.awaited = None;
-                if let Some(job) = self.jobs.get(&number)
-                    && let Some(run) = job.run.as_ref().filter(|run| run.result.is_none())
-                {
-                    warn!(
-                        "agent: Script '{}' still runs after {:.1?}: the next events start anyway",
-                        job.command,
-                        now.saturating_duration_since(run.started)
-                    );
-                }
+                self.start(now, query);
+                continue;
             }
-            let Some((command, event)) = self.next() else {
-                return;
+            let event = self.events.peek(&self.scripts, is_busy);
+            let candidates = event.into_iter().chain(query);
+            let Some(next) = candidates.min_by_key(|candidate| candidate.sequence) else {
+                break;
             };
-            self.start(now, command, event);
+            // A handler that has been overtaken catches up on its own, or it would delay the others again with every run.
+            if next.sequence >= self.latest_started {
+                self.latest_started = next.sequence;
+                self.awaited = Some((self.next_job, now + self.max_delay));
+            }
+            self.start(now, next);
+        }
+        self.query_starts = None;
+    }
+
+    /// Stops waiting for the awaited job if its time is up.
+    fn expire_wait(&mut self, now: Instant) {
+        if let Some((number, _)) = self.awaited.take_if(|(_, until)| *until <= now)
+            && let Some(job) = self.jobs.get(&number)
+            && let Some(run) = job.running()
+        {
+            warn!(
+                "agent: Script '{}' is still running after {:.1?}: other handlers no longer wait for it",
+                job.command,
+                now.saturating_duration_since(run.started)
+            );
         }
     }
 
-    /// Takes the next command from the queue. It is the first one, unless a handler has too many running commands.
-    fn next(&mut self) -> Option<(Arc<str>, Arc<Event>)> {
-        let running = self.jobs.values().filter(|job| job.is_running());
-        let running: Vec<Arc<str>> = running.map(|job| Arc::clone(&job.command)).collect();
-        let may_start = |command: &Arc<str>| {
-            let same = running.iter().filter(|running| *running == command);
-            same.count() < PARALLEL_MAX
-        };
-        while let Some(Waiting { event, commands }) = self.queue.get_mut(self.blocked) {
-            let commands = commands.get_or_insert_with(|| {
-                let scripts = self.scripts.iter();
-                let matching = scripts.filter(|script| script.matches(event));
-                matching.map(|script| Arc::clone(&script.script)).collect()
-            });
-            let next = commands.iter().position(may_start);
-            let next = next.and_then(|next| commands.remove(next));
-            let next = next.map(|command| (command, Arc::clone(event)));
-            if commands.is_empty() {
-                self.take(self.blocked);
-            } else if next.is_none() {
-                self.blocked += 1;
-            }
-            if next.is_some() {
-                return next;
-            }
+    fn start(&mut self, now: Instant, candidate: Candidate) {
+        self.queue_for(&candidate.event).take(&candidate);
+        let Candidate { command, event, .. } = candidate;
+        if matches!(*event, Event::Query(_)) {
+            self.query_starts = None;
         }
-        None
-    }
-
-    fn start(&mut self, now: Instant, command: Arc<str>, event: Arc<Event>) {
         let number = self.next_job;
         self.next_job += 1;
         self.counters.started += 1;
@@ -288,23 +298,15 @@ impl Handlers {
         });
         let run = Some(run);
         self.jobs.insert(number, Job { command, run });
-        let patience = self.share(number, self.patience, Job::is_running);
-        self.awaited = Some((number, now + patience));
     }
 
-    /// Halves a patience for each other command of the same handler that is in the same state: still running, or over but
-    /// for jobs in the background. So what hangs again and again, or starts one server after the other, holds the queue up
-    /// less and less.
-    fn share(&self, number: u64, patience: Duration, is_same: fn(&Job) -> bool) -> Duration {
-        patience / (1 << self.others(number, is_same).min(31))
-    }
-
-    /// Number of other commands of the same handler in a state.
-    fn others(&self, number: u64, is_same: fn(&Job) -> bool) -> usize {
-        let command = self.jobs.get(&number).map(|job| &job.command);
+    /// How long to wait for the background jobs of job `number`. The time halves with each earlier run of the same command whose
+    /// background jobs are still alive, so a handler that starts a daemon for every event soon stops delaying the queue.
+    fn background_wait(&self, number: u64, command: &str) -> Duration {
         let others = self.jobs.iter().filter(|(other, _)| **other != number);
-        let same = others.filter(|(_, job)| Some(&job.command) == command && is_same(job));
-        same.count()
+        let lingering =
+            others.filter(|(_, job)| *job.command == *command && job.running().is_none());
+        BACKGROUND_WAIT / (1 << lingering.count().min(31))
     }
 
     /// Handles an event of a command's process.
@@ -322,8 +324,15 @@ impl Handlers {
     /// Handles the end of a command's process: success, or the reason of the failure. What it left in the background may
     /// go on to print.
     fn handle_exit(&mut self, now: Instant, number: u64, result: Result<(), String>) {
-        let job = self.jobs.get_mut(&number).filter(|job| job.is_running());
-        let Some(run) = job.and_then(|job| job.run.as_mut()) else {
+        let job = self
+            .jobs
+            .get_mut(&number)
+            .filter(|job| job.running().is_some());
+        let Some(Job {
+            command,
+            run: Some(run),
+        }) = job
+        else {
             return;
         };
         self.counters.running -= 1;
@@ -335,21 +344,21 @@ impl Handlers {
                 let left = query.deadline.saturating_duration_since(now);
                 now + left - ANSWER_MARGIN.min(left / 4)
             }
-            _ => now + LEFTOVERS_PATIENCE,
+            _ => now + BACKGROUND_WAIT,
         };
         run.result = Some(result);
         run.due = Some((complete, Due::Report));
-        if let Some((awaited, until)) = self.awaited
-            && awaited == number
-        {
-            let patience = self.share(number, LEFTOVERS_PATIENCE, |job| !job.is_running());
-            self.awaited = Some((number, until.min(now + patience)));
+        let (command, event) = (Arc::clone(command), Arc::clone(&run.event));
+        let awaited = self.awaited.filter(|(awaited, _)| *awaited == number);
+        if let Some((_, until)) = awaited {
+            let wait = self.background_wait(number, &command);
+            self.awaited = Some((number, until.min(now + wait)));
         }
-        // No event waits for a handler that could have started another command.
-        if self.others(number, Job::is_running) + 1 == PARALLEL_MAX {
-            self.blocked = 0;
+        // The event queue is not scanned while a job is awaited, so nothing in it was skipped because of that job.
+        if awaited.is_none() || matches!(*event, Event::Query(_)) {
+            self.queue_for(&event).rewind();
         }
-        self.go_on(now);
+        self.start_ready(now);
     }
 
     /// Handles the end of a command and of all that it started, as far as it could print. Nothing follows.
@@ -357,7 +366,7 @@ impl Handlers {
         self.report(number);
         self.jobs.remove(&number);
         self.awaited.take_if(|(awaited, _)| *awaited == number);
-        self.go_on(now);
+        self.start_ready(now);
     }
 
     /// Reports a command's result: answers its query, and logs what is to be known.
@@ -439,7 +448,7 @@ impl Handlers {
                         .map(|timeout| (run.started + timeout, Due::Termination))
                 }
                 Due::Termination => {
-                    error!("agent: Script '{command}' exceeds handler_timeout: ending it");
+                    error!("agent: Script '{command}' exceeded handler_timeout: terminating it");
                     self.counters.timeouts += 1;
                     self.commands
                         .push_back(HandlerCommand::Signal(number, SIGTERM));
@@ -452,16 +461,16 @@ impl Handlers {
                 }
             };
         }
-        self.go_on(now);
+        self.start_ready(now);
     }
 
     /// When to call [`handle_timeout`](Self::handle_timeout).
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let awaited = self.awaited.filter(|_| !self.queue.is_empty());
+        let awaited = self.awaited.filter(|_| self.queued() > 0);
         let until = awaited.map(|(_, until)| until);
         let runs = self.jobs.values().filter_map(|job| job.run.as_ref());
         let due = runs.filter_map(|run| Some(run.due?.0));
-        due.chain(until).min()
+        due.chain(until).chain(self.query_starts).min()
     }
 
     /// The next thing that the owner has to do.
@@ -471,25 +480,38 @@ impl Handlers {
 }
 
 impl Job {
-    fn is_running(&self) -> bool {
-        self.run.as_ref().is_some_and(|run| run.result.is_none())
+    /// The run, while the command's process is alive.
+    fn running(&self) -> Option<&Run> {
+        self.run.as_ref().filter(|run| run.result.is_none())
     }
 }
 
-/// The memory that an event takes while it waits, roughly.
-fn bytes(event: &Event) -> usize {
-    let content = match event {
-        Event::Member(event) => {
-            let tags = |(key, value): (&str, &str)| key.len() + value.len();
-            let members = event.members.iter();
-            members
-                .map(|member| 256 + member.name.len() + member.tags.iter().map(tags).sum::<usize>())
-                .sum()
+/// Whether `command` has to wait for a running job before it handles `event`. This upholds the invariants of the module.
+fn is_busy(jobs: &BTreeMap<u64, Job>, command: &str, event: &Event) -> bool {
+    let mut query_runs = 0;
+    jobs.values().any(|job| {
+        let Some(run) = job.running() else {
+            return false;
+        };
+        let same_command = *job.command == *command;
+        match (&*run.event, event) {
+            (Event::Query(running), Event::Query(next)) => {
+                query_runs += usize::from(same_command);
+                running.name == next.name || query_runs == CONCURRENT_QUERIES_MAX
+            }
+            (Event::Query(_), _) | (_, Event::Query(_)) => false,
+            _ => same_command,
         }
-        Event::User(event) => event.name.len() + event.payload.len(),
-        Event::Query(event) => event.name.len() + event.payload.len(),
+    })
+}
+
+/// When a query that is next in line at `now` stops waiting for other commands.
+fn query_start(now: Instant, event: &Event) -> Instant {
+    let Event::Query(query) = event else {
+        return now;
     };
-    size_of::<Waiting>() + size_of::<Event>() + content
+    let left = query.deadline.saturating_duration_since(now);
+    now + (left - QUERY_RESERVE.min(left / 2))
 }
 
 /// The end of what a command printed, for the end of a log line.

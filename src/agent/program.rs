@@ -89,10 +89,10 @@ impl Program {
     /// Creates the program and starts the configured joins.
     pub fn new(now: Instant, config: Config, node: &mut Node<Serf>) -> Self {
         let timeout = (!config.handler_timeout.is_zero()).then_some(config.handler_timeout);
-        let (scripts, patience) = (&config.event_handlers, config.handler_patience);
+        let (scripts, max_delay) = (&config.event_handlers, config.handler_max_delay);
         let program = Self {
             joining: node.with_cluster(now, |serf| Joining::start(now, &config, serf)),
-            handlers: Handlers::new(scripts, patience, timeout).within(config.memory_budget()),
+            handlers: Handlers::new(scripts, max_delay, timeout).within(config.memory_budget()),
             config,
             ..Self::default()
         };

@@ -1,12 +1,9 @@
 //! `join`, `leave`, `force-leave` and `tags`: change what the cluster knows of its nodes.
 
-use std::time::{Duration, Instant};
-
 use super::arguments::Arguments;
 use super::hints::for_agent_error;
-use super::output::{Progress, print, print_error, wait_for};
-use super::rpc::LOOK_UP;
-use super::rpc::{connect, missing, own_name};
+use super::output::{print, print_error, wait_for};
+use super::rpc::{connect, missing};
 use super::texts::{program, with_hint};
 use super::{Result, fail, wrong};
 use crate::client::Client;
@@ -53,32 +50,21 @@ pub(super) fn force_leave(arguments: &Arguments) -> Result {
     let (mut client, name) = (connect(arguments)?, quoted(node));
     let before = status(&mut client, node)?;
     let is_missing = before.is_none() && missing(&mut client)?.contains(node.as_str());
-    if before.is_some() && own_name(&mut client)? == **node {
-        let text = format!("Error force leaving: {name} is the local node");
-        return fail(with_hint(
-            &text,
-            Some("run `{program} leave` to leave the cluster and stop the agent"),
-        ));
-    }
-    client.force_leave(node, arguments.is_on("prune"))?;
+    let prune = arguments.is_on("prune");
+    client.force_leave(node, prune)?;
+    // As with Serf, the command succeeds without waiting for the outcome. A node that has just crashed is still listed as alive, and
+    // other members may know a node that this agent does not.
+    let program = program();
     match before {
-        Some(MemberStatus::Alive) if is_back(&mut client, node)? => fail(with_hint(
-            &format!("Error force leaving: {name} is alive and remains a member"),
-            Some(
-                "to stop the node, run `{program} leave` on its host; to remove it while it is running, use -prune",
-            ),
+        Some(MemberStatus::Alive) if !prune => print_error(&format!(
+            "Warning: {name} was listed as alive and stays a member if it is still running; to stop it, run `{program} leave` on its host"
         )),
-        Some(_) => Ok(()),
-        None if is_missing => Ok(()),
-        // Others may know the node, so this is no failure.
-        None => {
-            let program = program();
-            print_error(&format!(
-                "Warning: there is no member named {name}; run `{program} members` to list all members"
-            ));
-            Ok(())
-        }
+        None if !is_missing => print_error(&format!(
+            "Warning: there is no member named {name}; run `{program} members` to list all members"
+        )),
+        _ => {}
     }
+    Ok(())
 }
 
 /// The status of the member with this name, if the agent knows it.
@@ -86,24 +72,6 @@ fn status(client: &mut Client, node: &str) -> Result<Option<MemberStatus>> {
     let members = client.members()?;
     let found = members.iter().find(|member| *member.name == *node);
     Ok(found.map(|member| member.status))
-}
-
-/// Time for a member to say that it is alive after all.
-const REFUTE_TIME: Duration = Duration::from_secs(5);
-
-/// Whether a member that was made to leave says that it is alive. One that has failed unnoticed stays leaving, and then is left.
-fn is_back(client: &mut Client, node: &str) -> Result<bool> {
-    let progress = Progress::new();
-    let start = Instant::now();
-    loop {
-        match status(client, node)? {
-            Some(MemberStatus::Alive) => return Ok(true),
-            Some(MemberStatus::Leaving) if start.elapsed() < REFUTE_TIME => {}
-            _ => return Ok(false),
-        }
-        progress.show("Waiting for the member");
-        std::thread::sleep(LOOK_UP);
-    }
 }
 
 pub(super) fn change_tags(arguments: &Arguments) -> Result {

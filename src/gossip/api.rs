@@ -124,6 +124,11 @@ impl Gossip {
         join
     }
 
+    /// Whether a join is in progress: one that was requested with [`Self::join`], or a reconnect attempt.
+    pub fn is_joining(&self) -> bool {
+        self.joins.len() > 0
+    }
+
     /// Cancels a join and its attempts. No event follows.
     pub fn cancel_join(&mut self, now: Instant, join: u64) {
         self.cx.now = now;
@@ -144,7 +149,7 @@ impl Gossip {
         self.cx.now = now;
         let (cx, members) = (&mut self.cx, &self.members);
         self.reconnect
-            .add_gone(cx, members, (name, addr), left, answered);
+            .handle_departed(cx, members, (name, addr), left, answered);
     }
 
     /// Stops looking for a node that was gone.
@@ -152,10 +157,12 @@ impl Gossip {
         self.reconnect.forget(name);
     }
 
-    /// Handles that a member is back at an address. If it has moved, others may have moved as well: they are looked for at
-    /// its old address too.
+    /// Stops reconnecting to a member that joined or returned at the address `at`.
     pub fn note_returned(&mut self, now: Instant, name: &NodeName, at: SocketAddr) {
-        self.reconnect.handle_returned(now, name, at);
+        self.cx.now = now;
+        if *name != self.members.name {
+            self.reconnect.handle_alive(&mut self.cx, name, at);
+        }
     }
 
     /// Stops looking for others and doubting them, because this node leaves.
@@ -295,12 +302,12 @@ impl Gossip {
 
     /// The nodes that this one looks for.
     pub fn gone(&self) -> impl Iterator<Item = &NodeName> {
-        self.reconnect.gone()
+        self.reconnect.targets()
     }
 
     /// Where this node looks for one of this name, if it does.
     pub fn sought_at(&self, name: &str) -> Option<SocketAddr> {
-        self.reconnect.sought_at(name)
+        self.reconnect.target_addr(name)
     }
 
     /// The nodes that are suspected now, each with the names of those that suspect it.

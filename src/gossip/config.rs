@@ -43,7 +43,8 @@ pub struct GossipConfig {
     pub envelope: EnvelopeConfig,
     /// Intervals, timeouts and multipliers.
     pub timing: Timing,
-    /// Addresses and host names of nodes that belong to this cluster. If no member is at one of them, it is joined.
+    /// Addresses and host names through which this node finds its cluster. Each is retried with exponential backoff until it
+    /// leads to a member, and again while this node is alone.
     pub seeds: Vec<String>,
     /// How many nodes that never answered this one are kept.
     pub unverified: UnverifiedLimits,

@@ -33,6 +33,7 @@ const FACTOR_MAX: u32 = 1000;
 /// | `push_pull_interval` | 30s | 60s | 15s | 1800s | 30s |
 /// | `stream_timeout` | 10s | 30s | 1s | 30s | 10s |
 /// | `awareness_max` | 8 | 8 | 8 | 8 | 8 |
+/// | `reconnect_interval` | 30s | 60s | 30s | 300s | 30s |
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(not(feature = "internals"), non_exhaustive)]
 pub struct Timing {
@@ -60,6 +61,9 @@ pub struct Timing {
     pub stream_timeout: Duration,
     /// The health score stays below this.
     pub awareness_max: u32,
+    /// Longest time between two attempts of the whole cluster to reach a failed member or a seed. The attempts back off
+    /// exponentially from `probe_interval` to this value.
+    pub reconnect_interval: Duration,
 }
 
 impl Default for Timing {
@@ -83,6 +87,7 @@ impl Timing {
         push_pull_interval: Duration::from_secs(30),
         stream_timeout: Duration::from_secs(10),
         awareness_max: 8,
+        reconnect_interval: Duration::from_secs(30),
     };
 
     /// Profile for wide area networks.
@@ -95,6 +100,7 @@ impl Timing {
         gossip_to_the_dead: Duration::from_secs(60),
         push_pull_interval: Duration::from_secs(60),
         stream_timeout: Duration::from_secs(30),
+        reconnect_interval: Duration::from_secs(60),
         ..Self::LAN
     };
 
@@ -119,6 +125,7 @@ impl Timing {
         suspicion_mult: 1,
         gossip_to_the_dead: Duration::from_secs(120),
         push_pull_interval: Duration::from_secs(1800),
+        reconnect_interval: Duration::from_secs(300),
         ..Self::WAN
     };
 
@@ -139,6 +146,7 @@ impl Timing {
             ("timing.gossip_interval", self.gossip_interval),
             ("timing.push_pull_interval", self.push_pull_interval),
             ("timing.stream_timeout", self.stream_timeout),
+            ("timing.reconnect_interval", self.reconnect_interval),
         ] {
             check_within(field, time, TIME_MIN..=TIME_MAX)?;
         }

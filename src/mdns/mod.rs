@@ -24,6 +24,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use self::message::{Asked, Packet, Query, Records, Service};
+use crate::util::backoff::{Backoff, BackoffPolicy};
 use crate::wire::dns::{Name, Record, kind};
 
 /// The port of multicast DNS.
@@ -34,8 +35,11 @@ pub const GROUP_V4: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
 pub const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xfb);
 /// The final time between rounds (Serf's `mdnsPollInterval`).
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
-/// Rounds start earlier by a random share up to this, so that nodes that started together spread out.
-const JITTER: f64 = 0.1;
+/// The time between rounds doubles (RFC 6762, 5.2). Each round also retries the joins that failed.
+const BACKOFF: BackoffPolicy = BackoffPolicy {
+    multiplier: 2.0,
+    jitter: 0.1,
+};
 /// Answers count up to this time after a question (hashicorp/mdns' `Timeout`). Half-way, a round asks for the addresses of instances
 /// without one. The time between the first two rounds is the same, and doubles with each round.
 const ROUND: Duration = Duration::from_secs(1);
@@ -132,7 +136,7 @@ pub struct Mdns {
     service: Service,
     rng: StdRng,
     next_round: Instant,
-    interval: Duration,
+    backoff: Backoff,
     round: Option<Round>,
     everybody: Pending,
     /// The current second and the number of answers in it.
@@ -158,7 +162,7 @@ impl Mdns {
             service: Service::new(cluster, node, addr)?,
             rng: StdRng::from_seed(seed),
             next_round: now,
-            interval: ROUND,
+            backoff: Backoff::new(ROUND),
             round: None,
             everybody: Pending::default(),
             second: now,
@@ -284,9 +288,10 @@ impl Mdns {
             places: HashSet::new(),
             quiet: None,
         });
-        let share = 1.0 - JITTER * self.rng.random::<f64>();
-        self.next_round = now + self.interval.mul_f64(share);
-        self.interval = (self.interval * 2).min(POLL_INTERVAL);
+        self.next_round = now
+            + self
+                .backoff
+                .next_delay(BACKOFF, POLL_INTERVAL, &mut self.rng);
     }
 
     fn ask_again(&mut self) {

@@ -6,7 +6,8 @@
 //!
 //! No member event hides another: a member that joins and changes its tags within a window causes `member-join` and then
 //! `member-update`. Only a change that is undone within the window is not told, such as a failure of a second. The table in
-//! the tests has every pair.
+//! the tests has every pair. Events about different addresses of one member are never merged: a join at a new address first
+//! flushes the window, so handlers see the departure from the old address before the arrival.
 //!
 //! Source: hashicorp/serf, `serf/coalesce*.go`. Serf emits only the latest event of each member.
 
@@ -146,7 +147,7 @@ impl Changes {
         let joins = self.joined && !was_present && (is_present || told.is_none());
         match kind {
             Join => joins,
-            // It may come back with other tags or at another address.
+            // A member may come back with other tags.
             Update => {
                 let is_changed = self.updated || self.joined && *self.first != *self.latest;
                 is_changed && was_present || self.updated && joins
@@ -226,6 +227,10 @@ impl Coalescer {
             Event::Member(event) => {
                 self.member_window.extend(now);
                 for member in event.members {
+                    let pending = self.members.get(&member.name);
+                    if pending.is_some_and(|it| it.latest.socket_addr() != member.socket_addr()) {
+                        self.emit_members();
+                    }
                     let changes = self.members.entry(member.name.clone());
                     let changes = changes.or_insert_with(|| Changes::new(member.clone()));
                     changes.add(event.kind, member);
@@ -444,6 +449,33 @@ mod tests {
         );
         coalescer.end_now(start);
         assert_eq!(told(&mut coalescer), ["member-update a"]);
+    }
+
+    #[test]
+    fn departure_from_an_old_address_precedes_the_join_at_a_new_one() {
+        use MemberEventKind::{Failed, Join, Leave, Reap};
+        let start = Instant::now();
+        let event = |kind, port| {
+            let members = vec![Member::alive("a", Ipv4Addr::LOCALHOST.into(), port)];
+            Event::Member(MemberEvent { kind, members })
+        };
+        for departure in [&[Failed][..], &[Leave], &[Leave, Reap]] {
+            let mut expected = vec![(Join, 1)];
+            expected.extend(departure.iter().map(|kind| (*kind, 1)));
+            expected.push((Join, 2));
+            let mut coalescer = Coalescer::default();
+            for (kind, port) in &expected {
+                coalescer.handle_event(start, event(*kind, *port));
+                if *kind == Join {
+                    coalescer.end_now(start);
+                }
+            }
+            let emitted = std::iter::from_fn(|| coalescer.poll()).map(|event| match event {
+                Event::Member(event) => (event.kind, event.members[0].port),
+                other => panic!("{other:?}"),
+            });
+            assert_eq!(emitted.collect::<Vec<_>>(), expected);
+        }
     }
 
     #[test]

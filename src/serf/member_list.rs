@@ -63,6 +63,8 @@ pub enum Cause {
     Itself,
     /// A force-leave.
     Forced,
+    /// The member changed its address without an outage.
+    Moved,
 }
 
 #[derive(Debug)]
@@ -335,13 +337,23 @@ impl MemberList {
     }
 
     /// Handles a change of a node's tags or address.
+    ///
+    /// A new address is reported as a departure from the old address followed by a join, because handlers add and remove addresses
+    /// on those events and usually ignore updates. The member's status does not change.
     pub fn handle_update(&mut self, node: Member) {
-        if let Some(state) = self.members.get_mut(&node.name) {
-            let status = state.member.status;
-            state.member = node.with_status(status);
-            let member = state.member.clone();
-            self.emit(MemberEventKind::Update, member, Some(status), Cause::Itself);
+        let Some(state) = self.members.get_mut(&node.name) else {
+            return;
+        };
+        let status = state.member.status;
+        let former = std::mem::replace(&mut state.member, node.with_status(status));
+        let member = state.member.clone();
+        if former.socket_addr() == member.socket_addr() {
+            return self.emit(MemberEventKind::Update, member, Some(status), Cause::Itself);
         }
+        let former = former.with_status(MemberStatus::Failed);
+        self.emit(MemberEventKind::Failed, former, Some(status), Cause::Moved);
+        let before = Some(MemberStatus::Failed);
+        self.emit(MemberEventKind::Join, member, before, Cause::Moved);
     }
 
     /// Handles a node that has left or failed, as the node `from` claims.

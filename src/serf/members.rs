@@ -90,9 +90,14 @@ impl Members {
     pub(super) fn poll_event(&mut self, cx: &mut Context) -> Option<MemberEvent> {
         let (event, cause) = self.list.poll_event()?;
         for member in &event.members {
-            why::remember(cx, &self.list, event.kind, &member.name, cause);
+            // The departure that reports an address change is not a failure to diagnose or to reconnect from.
+            if cause != Cause::Moved {
+                why::remember(cx, &self.list, event.kind, &member.name, cause);
+            }
             self.log_event(cx, event.kind, member, cause);
-            note_contact(cx, event.kind, member);
+            if (event.kind, cause) != (MemberEventKind::Failed, Cause::Moved) {
+                note_contact(cx, event.kind, member);
+            }
             if event.kind == MemberEventKind::Reap
                 && cause == Cause::Forced
                 && !self.list.was_pruned_alive(&member.name)
@@ -113,6 +118,9 @@ impl Members {
             }
             MemberEventKind::Reap if cause == Cause::Forced => {
                 info!("serf: EventMemberReap (forced): {name} {addr}");
+            }
+            MemberEventKind::Failed if cause == Cause::Moved => {
+                info!("serf: EventMemberFailed: {name} {addr}");
             }
             MemberEventKind::Join => info!("serf: EventMemberJoin: {name} {addr}"),
             MemberEventKind::Leave => info!("serf: EventMemberLeave: {name} {addr}"),
@@ -235,12 +243,13 @@ impl Members {
         }
     }
 
-    /// Stops looking for nodes of the snapshot that have been missing for long.
+    /// Drops the nodes from the snapshot that have not rejoined within `reconnect_timeout`.
     fn forget_missing(&self, cx: &mut Context) {
         if cx.started + cx.config.reconnect_timeout <= cx.now {
             let missing: Vec<_> = self.missing(cx).cloned().collect();
             for name in missing {
                 cx.gossip.forget_gone(&name);
+                cx.act(Action::ForgetNode(name));
             }
         }
     }

@@ -416,10 +416,6 @@ impl Snapshot {
                 // A line break in a name could forge lines.
                 _ if name.contains(['\n', '\0']) => continue,
                 MemberEventKind::Join if alive != Some(&addr) => format!("alive: {name} {addr}"),
-                // The address may have changed.
-                MemberEventKind::Update if alive.is_some_and(|known| *known != addr) => {
-                    format!("alive: {name} {addr}")
-                }
                 MemberEventKind::Failed => {
                     format!("not-alive: {name}\n#failed: {name} {addr}")
                 }

@@ -1,5 +1,7 @@
 //! Tools that know nothing of clusters.
 
+#[cfg(any(feature = "gossip", feature = "mdns"))]
+pub(crate) mod backoff;
 #[cfg(any(feature = "client", feature = "reactor"))]
 pub(crate) mod keepalive;
 pub(crate) mod printable;

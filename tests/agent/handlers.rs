@@ -370,7 +370,7 @@ fn a_hung_handler_holds_up_others_once_and_the_agent_never() {
         &[
             "-event-handler=user=sleep 600",
             &quick,
-            "-handler-patience=1s",
+            "-handler-max-delay=1s",
         ],
     );
     let mut client = agent.connect();
@@ -395,13 +395,13 @@ fn a_hung_handler_holds_up_others_once_and_the_agent_never() {
     });
     assert!(start.elapsed() >= Duration::from_secs(1));
     assert_eq!(read(&file).lines().collect::<Vec<_>>(), names);
-    // Eight of them hang, and the other events wait for these.
-    wait_for("only these run", || {
-        counter(&mut client, "running") == 8 && counter(&mut client, "queued") == 92
+    // The hung handler does not start again, and its other events stay queued.
+    wait_for("only the hung handler runs", || {
+        counter(&mut client, "running") == 1 && counter(&mut client, "queued") == 99
     });
     let log = agent.log();
     assert!(
-        log.contains("Script 'sleep 600' still runs after "),
+        log.contains("Script 'sleep 600' is still running after "),
         "{log}"
     );
     assert!(log.contains("slow, execution exceeding 1s"), "{log}");

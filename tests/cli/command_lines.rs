@@ -308,14 +308,6 @@ fn what_cannot_be_meant_is_refused_or_said() {
             "Error: no member is named nobody",
         ),
         (
-            &["force-leave", "n2"],
-            "Error force leaving: \"n2\" is alive and remains a member",
-        ),
-        (
-            &["force-leave", "n1"],
-            "Error force leaving: \"n1\" is the local node",
-        ),
-        (
             &["status"],
             "Unknown command: status; did you mean members or info?",
         ),

@@ -87,6 +87,26 @@ fn nodes_of_the_snapshot_that_are_missing_are_named() {
     });
 }
 
+/// Serf's command returns as soon as the intent is broadcast, and succeeds whatever becomes of the member.
+#[test]
+fn force_leave_succeeds_without_waiting_for_the_failure_detector() {
+    // With this profile, a crashed member is still considered alive for more than 30 seconds.
+    let flags = ["-profile=wan"];
+    let a = Node::start(Serfling, "a", &flags);
+    let b = Node::joining(Serfling, "b", &a, &flags);
+    let crashed = Node::joining(Serfling, "crashed", &a, &flags);
+    let mut nodes = vec![a, b, crashed];
+    wait_for_agreement(&mut nodes, 3);
+    drop(nodes.pop());
+    for name in ["b", "crashed"] {
+        let output = run(Serfling, nodes[0].agent.rpc_port, &["force-leave", name]);
+        let warning = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{warning}");
+        assert!(warning.contains("was listed as alive"), "{warning}");
+    }
+    wait_for_status(&mut nodes, "crashed", Some(MemberStatus::Leaving));
+}
+
 /// Operators remove a machine first, and switch it off afterwards.
 #[test]
 fn a_member_that_is_removed_while_it_runs_never_fails() {

@@ -102,7 +102,7 @@ fn halves_that_never_met(kind: Kind) {
     together(SOON, &[&a, &b, &c, &d]);
 }
 
-/// The halves take each other for failed. Nobody tries to reconnect, as that is set to an hour.
+/// The halves take each other for failed. A long `reconnect_interval` does not delay the first attempts.
 fn split(kind: Kind) {
     let net = Network::new();
     let [one, two, three, four] = net.hosts();
@@ -138,7 +138,8 @@ fn long_outage(kind: Kind) {
     // For so long gossip still reaches whoever has failed.
     std::thread::sleep(Duration::from_secs(30));
     net.heal();
-    together(SOON, &[&a, &b, &c, &d]);
+    // The retries of the seed have backed off by now.
+    together(PATIENCE, &[&a, &b, &c, &d]);
 }
 
 /// Everybody's address belongs to another member of the same cluster afterwards.

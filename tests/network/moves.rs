@@ -49,8 +49,9 @@ fn change(
                 .all(|node| knows(node.ask("members -status=alive")))
         },
     );
-    a.wait_log("Received event: member-update");
+    a.wait_log("EventMemberJoin: c 10.0.0.9");
     let log = a.agent.log();
+    assert!(log.contains("EventMemberFailed: c 10.0.0.3"), "{log}");
     assert!(!log.contains("EventMemberLeave"), "{log}");
     let moves = c
         .agent

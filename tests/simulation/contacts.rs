@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serfling::cluster::Cluster;
-use serfling::gossip::internals::{Claim, Key, Keyring, Message, Ping, Versions};
+use serfling::gossip::internals::{Claim, Key, Keyring, Label, Message, Ping, Versions};
 use serfling::model::{MemberStatus, Operation, Tags};
 use serfling::rpc;
 use serfling::serf::SerfConfig;
@@ -91,7 +91,8 @@ fn a_split_longer_than_every_timeout_heals() {
     world.run(300 * SECOND);
     assert_eq!((world.status(0, 11), world.status(11, 0)), (None, None));
     world.network.heal();
-    world.run_until(SOON, World::converged);
+    // The backoff has reached its ceiling of 30 s on average.
+    world.run_until(60 * SECOND, World::converged);
 }
 
 /// Two islands and a node between them that only hears the others: nobody takes part of the cluster for another one.
@@ -125,13 +126,17 @@ fn a_seed_may_stand_for_several_nodes() {
         // Pairs that do not reach each other at first.
         (0..2).for_each(|node| world.network.put(node, 2));
         for node in 0..4 {
-            start(&mut world, node, &[seeds], |_| {});
+            // A load balancer that has led to a member is retried only if a label or a key identifies the cluster.
+            let label = Label::new(if balanced { "production" } else { "" }).unwrap();
+            start(&mut world, node, &[seeds], |config| {
+                config.gossip.envelope.label = label
+            });
         }
         world.run(60 * SECOND);
         assert_eq!((world.status(0, 2), world.status(2, 0)), (None, None));
         world.network.heal();
         // The balancer may well lead a node to itself.
-        let took = world.run_until(2 * SOON, World::converged);
+        let took = world.run_until(120 * SECOND, World::converged);
         println!("{seeds}: the nodes were one cluster {took:?} after the network was whole");
         let before = world.accepted;
         world.run(300 * SECOND);

@@ -18,6 +18,7 @@ mod network;
 mod outsiders;
 mod profiles;
 mod reach;
+mod reconnect;
 mod returns;
 mod star;
 mod why;
@@ -216,7 +217,7 @@ fn a_node_paused_for_long_blames_nobody_and_is_told_what_it_has_missed() {
 
 /// The network may be split for one minute or ten, in halves or with a small part.
 #[test]
-fn a_healed_partition_converges_within_five_seconds() {
+fn healed_partition_converges_within_the_reconnect_interval() {
     for (seed, count, apart, minutes) in [(6, 40, 20, 1), (7, 20, 3, 10), (8, 12, 6, 2)] {
         let mut world = cluster(seed, count);
         (0..apart).for_each(|node| world.network.put(node, 2));
@@ -224,7 +225,7 @@ fn a_healed_partition_converges_within_five_seconds() {
         assert_eq!(world.status(0, count - 1), Some(MemberStatus::Failed));
         assert_eq!(world.status(count - 1, 0), Some(MemberStatus::Failed));
         world.network.heal();
-        let took = world.run_until(5 * SECOND, World::converged);
+        let took = world.run_until(30 * SECOND, World::converged);
         println!("{count} nodes converged {took:?} after the partition healed");
     }
 }

@@ -169,6 +169,12 @@ pub(crate) struct World {
     agenda: Agenda<Item>,
     streams: HashMap<(usize, StreamId), End>,
     pub(crate) accepted: u64,
+    /// Host names, each with the node that it points at.
+    pub(crate) hosts: HashMap<&'static str, usize>,
+    /// Number of name lookups.
+    pub(crate) lookups: u64,
+    /// Number of packets and connection attempts to addresses at which no node runs.
+    pub(crate) unanswerable: u64,
     pub(crate) packets: u64,
     pub(crate) bytes: u64,
     /// A node that the test itself plays, with the packets for it and their senders.
@@ -201,6 +207,9 @@ impl World {
             agenda: Agenda::new(),
             streams: HashMap::new(),
             accepted: 0,
+            hosts: HashMap::new(),
+            lookups: 0,
+            unanswerable: 0,
             packets: 0,
             bytes: 0,
             outsider: None,
@@ -769,9 +778,16 @@ impl World {
     }
 
     fn carry_out(&mut self, node: usize, command: NetworkCommand) {
+        if let NetworkCommand::SendPacket { to, .. } | NetworkCommand::Connect { to, .. } = &command
+        {
+            self.unanswerable += u64::from(!self.runs_at(*to));
+        }
         match command {
             NetworkCommand::SendPacket { to, payload } => self.send(node, to, payload),
             NetworkCommand::Resolve { request, host } => {
+                self.lookups += 1;
+                let alias = self.hosts.get(&*host);
+                let host = alias.map_or(host, |node| format!("host-{node}"));
                 // A node's host has the same name as the node. A name may have several addresses.
                 let numbers = host.strip_prefix("host-").unwrap_or_default().split('+');
                 let address = |text: &str| Ok(self.address(text.parse()?).ip());

@@ -220,8 +220,8 @@ settings! {
         /// Timeout for broadcasting a leave, a tag update or a forced removal. It is doubled in clusters of 10 or more nodes and
         /// tripled for 100 or more. The minimum is 1s.
         "broadcast_timeout" -"broadcast-timeout"="DURATION" => broadcast_timeout: Duration = "5s";
-        /// Ignored. The agent reconnects to failed nodes on its own schedule.
-        "reconnect_interval" ="DURATION" => reconnect_interval: Duration = "30s";
+        /// Maximum time between attempts to reconnect to a failed member or a seed. Attempts back off exponentially up to this value.
+        "reconnect_interval" ="DURATION" => reconnect_interval: Duration, unset "30s; 60s with the wan profile, 5m with metered";
         /// How long failed nodes stay in the member list.
         "reconnect_timeout" ="DURATION" => reconnect_timeout: Duration = "24h";
         /// How long nodes that have left stay in the member list.
@@ -277,8 +277,9 @@ settings! {
         /// Shell command to run when an event occurs. The optional filter is a comma-separated list of event types, such as
         /// member-join, user:deploy or query:load.
         "event_handlers" -"event-handler"="[FILTER=]COMMAND..." => event_handlers: Vec<EventScript>;
-        /// How long a slow handler may delay the next event.
-        "handler_patience" -"handler-patience"="DURATION" => handler_patience: Duration = "15s", since "0.1.0";
+        /// Maximum time that other event handlers wait for a slow handler. The slow handler itself still receives its events one at a
+        /// time, in order.
+        "handler_max_delay" -"handler-max-delay"="DURATION" => handler_max_delay: Duration = "15s", since "0.1.0";
         /// Maximum run time of an event handler. When it expires, the handler and its child processes are killed.
         "handler_timeout" -"handler-timeout"="DURATION" => handler_timeout: Duration, unset "no limit", since "0.1.0";
         /// Log a handler's standard error instead of including it in the query response.

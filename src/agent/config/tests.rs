@@ -144,7 +144,7 @@ fn every_key_of_a_file_arrives() {
             "encrypt_verify_incoming": false, "encrypt_verify_outgoing": false,
             "gossip_label": "blue", "gossip_allowed_cidrs": ["10.0.0.0/8", "fd00::/8"], "log_json": true, "query_early_done": true, "metrics_addr": "127.0.0.1", "http_addr": "::1",
             "dns_addr": "127.0.0.2", "dns_domain": "home.arpa", "dns_ttl": "9s", "metrics_members_max": 9,
-            "handler_timeout": "30s", "handler_patience": "7s",
+            "handler_timeout": "30s", "handler_max_delay": "7s",
             "rpc_memory_bytes": 1048576,
             "handler_stdout_only": true, "protocol": 4, "replay_on_join": true,
             "query_response_size_limit": 123, "query_size_limit": 456, "user_event_size_limit": 789,

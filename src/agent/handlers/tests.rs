@@ -1,7 +1,7 @@
 use super::*;
 use crate::model::{Member, MemberEvent, MemberEventKind, QueryEvent, UserEvent};
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const MAX_DELAY: Duration = Duration::from_secs(10);
 
 fn scripts(texts: &[&str]) -> Vec<EventScript> {
     texts.iter().map(|text| text.parse().unwrap()).collect()
@@ -20,7 +20,7 @@ impl Scene {
 
     fn with(texts: &[&str], timeout: Option<Duration>) -> Self {
         let now = Instant::now();
-        let handlers = Handlers::new(&scripts(texts), PATIENCE, timeout);
+        let handlers = Handlers::new(&scripts(texts), MAX_DELAY, timeout);
         Self { now, handlers }
     }
 
@@ -39,9 +39,13 @@ impl Scene {
 
     /// Asks a query that must be answered within ten seconds.
     fn query(&mut self) {
+        self.named_query("load");
+    }
+
+    fn named_query(&mut self, name: &str) {
         self.hear(Event::Query(QueryEvent {
             id: QUERY,
-            name: "load".into(),
+            name: name.into(),
             payload: b"?".to_vec(),
             deadline: self.now + Duration::from_secs(10),
         }));
@@ -130,45 +134,87 @@ fn events_and_their_handlers_run_one_after_the_other() {
 }
 
 #[test]
-fn the_queue_goes_on_beside_what_hangs_and_waits_less_each_time() {
-    let mut scene = Scene::new(&["user=hung", "user:b=quick"]);
-    scene.user("a");
-    scene.user("b");
-    assert_eq!(scene.started(), ["hung a"]);
-    scene.wait(PATIENCE - Duration::from_millis(1));
-    assert_eq!(scene.started(), [""; 0]);
-    scene.wait(Duration::from_millis(1));
-    assert_eq!(scene.started(), ["hung b"]);
-    scene.wait(PATIENCE / 2);
-    assert_eq!(scene.started(), ["quick b"]);
-    scene.end(2);
-    // In the end its events wait for it, and others do not.
-    for _ in 0..PARALLEL_MAX {
-        scene.user("a");
-        scene.wait(PATIENCE / 2);
+fn slow_handler_never_overtakes_itself() {
+    let mut scene = Scene::new(&["user,member-join=deploy"]);
+    scene.user("v1");
+    scene.wait(Duration::from_secs(5));
+    scene.user("v2");
+    scene.user("v3");
+    scene.wait(10 * MAX_DELAY);
+    assert_eq!(scene.started(), ["deploy v1"]);
+    for (job, next) in [(0, "deploy v2"), (1, "deploy v3")] {
+        scene.end(job);
+        scene.wait(10 * MAX_DELAY);
+        assert_eq!(scene.started(), [next]);
     }
-    assert_eq!(scene.started().len(), PARALLEL_MAX - 2);
-    scene.user("b");
-    assert_eq!(scene.started(), ["quick b"]);
-    assert_eq!(scene.handlers.figures().queued, 3);
-    scene.end(0);
-    scene.end(9);
-    assert_eq!(scene.started(), ["hung a"]);
 }
 
 #[test]
-fn events_for_a_handler_that_hangs_hold_no_others_up_however_many_wait() {
-    let mut scene = Scene::new(&["user=hung", "user:b=quick"]);
-    for _ in 0..PARALLEL_MAX {
-        scene.user("a");
-        scene.wait(PATIENCE);
+fn slow_handler_delays_other_handlers_once_and_then_catches_up() {
+    let mut scene = Scene::new(&["user=slow", "user:b=quick"]);
+    scene.user("a");
+    scene.user("a");
+    scene.user("b");
+    assert_eq!(scene.started(), ["slow a"]);
+    scene.wait(MAX_DELAY - Duration::from_millis(1));
+    assert_eq!(scene.started(), [""; 0]);
+    scene.wait(Duration::from_millis(1));
+    assert_eq!(scene.started(), ["quick b"]);
+    scene.end(1);
+    scene.end(0);
+    assert_eq!(scene.started(), ["slow a"]);
+    scene.user("b");
+    assert_eq!(scene.started(), ["quick b"]);
+    scene.end(3);
+    for job in [2, 4] {
+        scene.end(job);
+        assert_eq!(scene.started(), ["slow b"]);
     }
-    assert_eq!(scene.started().len(), PARALLEL_MAX);
+}
+
+#[test]
+fn backlog_of_a_hung_handler_does_not_block_others() {
+    let mut scene = Scene::new(&["user=hung", "user:b=quick"]);
+    scene.user("a");
+    scene.wait(MAX_DELAY);
     for _ in 0..=QUEUE_MAX {
         scene.user("a");
     }
     scene.user("b");
-    assert_eq!(scene.started(), ["quick b"]);
+    assert_eq!(scene.started(), ["hung a", "quick b"]);
+}
+
+#[test]
+fn query_starts_beside_a_slow_handler_before_its_deadline() {
+    let now = Instant::now();
+    let handlers = Handlers::new(&scripts(&["router", "user:b=other"]), 6 * MAX_DELAY, None);
+    let mut scene = Scene { now, handlers };
+    scene.user("a");
+    scene.user("b");
+    scene.query();
+    assert_eq!(scene.started(), ["router a"]);
+    scene.wait(SLOW);
+    let starts = now + Duration::from_secs(10) - QUERY_RESERVE;
+    assert_eq!(scene.handlers.poll_timeout(), Some(starts));
+    scene.wait(starts - scene.now);
+    assert_eq!(scene.started(), ["router"]);
+    scene.end(1);
+    assert_eq!(scene.started(), [""; 0]);
+}
+
+#[test]
+fn queries_with_one_name_run_sequentially_and_others_up_to_a_limit() {
+    let mut scene = Scene::new(&["query=hung"]);
+    for number in 0..=CONCURRENT_QUERIES_MAX {
+        for _ in 0..2 {
+            scene.named_query(&number.to_string());
+            scene.wait(MAX_DELAY);
+        }
+        let expected = usize::from(number < CONCURRENT_QUERIES_MAX);
+        assert_eq!(scene.started().len(), expected, "query {number}");
+    }
+    scene.end(0);
+    assert_eq!(scene.started(), ["hung"]);
 }
 
 #[test]
@@ -180,14 +226,14 @@ fn jobs_in_the_background_hold_the_queue_up_for_a_moment_only() {
     assert_eq!(scene.started(), ["server a"]);
     scene.exit(0);
     assert_eq!(scene.started(), [""; 0]);
-    scene.wait(LEFTOVERS_PATIENCE);
+    scene.wait(BACKGROUND_WAIT);
     assert_eq!(scene.started(), ["server b"]);
     scene.exit(1);
-    scene.wait(LEFTOVERS_PATIENCE / 2);
+    scene.wait(BACKGROUND_WAIT / 2);
     assert_eq!(scene.started(), ["server c"]);
     // What ends in time is waited for.
     scene.end(2);
-    scene.wait(LEFTOVERS_PATIENCE);
+    scene.wait(BACKGROUND_WAIT);
     for job in [0, 1] {
         assert!(scene.handlers.jobs.contains_key(&job));
         scene.print(job, "x");
@@ -235,15 +281,15 @@ fn the_first_handler_that_prints_answers_before_the_deadline() {
     let mut scene = Scene::new(&["query=silent", "query=slow", "query=quick"]);
     scene.query();
     scene.exit(0);
-    scene.wait(LEFTOVERS_PATIENCE);
+    scene.wait(BACKGROUND_WAIT);
     scene.print(1, "started");
     scene.exit(1);
-    scene.wait(LEFTOVERS_PATIENCE);
+    scene.wait(BACKGROUND_WAIT);
     scene.print(2, "quick");
     scene.end(2);
     assert_eq!(scene.answers(), [""; 0]);
     scene.print(1, ", ready");
-    scene.wait(Duration::from_millis(9_400) - 2 * LEFTOVERS_PATIENCE);
+    scene.wait(Duration::from_millis(9_400) - 2 * BACKGROUND_WAIT);
     assert_eq!(scene.answers(), [""; 0]);
     scene.wait(Duration::from_millis(100));
     assert_eq!(scene.answers(), ["started, ready"]);
@@ -299,7 +345,7 @@ fn the_oldest_events_make_room_and_are_counted() {
     }
     assert_eq!(scene.handlers.figures().queued, 1);
     scene.end(1);
-    assert_eq!(scene.handlers.queued_bytes, 0);
+    assert_eq!(scene.handlers.queued_bytes(), 0);
 }
 
 #[test]
@@ -321,30 +367,11 @@ fn after_a_reload_the_new_handlers_get_what_waits() {
 }
 
 #[test]
-fn an_event_that_waits_for_what_hangs_is_looked_at_once() {
-    let mut scene = Scene::new(&["user=hung", "user:b=quick"]);
-    for _ in 0..PARALLEL_MAX {
-        scene.user("a");
-        scene.wait(PATIENCE);
-    }
-    scene.started();
-    for waiting in 1..=10 {
-        scene.user("b");
-        assert_eq!(scene.started(), ["quick b"]);
-        scene.end((PARALLEL_MAX + waiting - 1) as u64);
-        assert_eq!(scene.handlers.blocked, waiting);
-    }
-    // The oldest one is next as soon as the handler may start again.
-    scene.end(0);
-    assert_eq!(scene.started(), ["hung b"]);
-}
-
-#[test]
 fn events_that_wait_count_with_all_that_they_hold() {
     let member = |name: &str, tags: &[(&str, &str)]| {
         let member = Member::alive(name, [127, 0, 0, 1].into(), 7946);
         let member = member.with_tags(tags.iter().copied().collect());
-        bytes(&Event::Member(MemberEvent {
+        queue::event_bytes(&Event::Member(MemberEvent {
             kind: MemberEventKind::Join,
             members: vec![member],
         }))

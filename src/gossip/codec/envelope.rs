@@ -150,6 +150,12 @@ impl Envelope {
         self.ciphers.as_ref().map(Ciphers::ring)
     }
 
+    /// Whether nodes without this cluster's label or encryption key are rejected.
+    pub(crate) fn identifies_cluster(&self) -> bool {
+        let requires_key = self.ciphers.is_some() && self.config.verify_incoming;
+        requires_key || !self.config.label.as_str().is_empty()
+    }
+
     /// Replaces the encryption keys. Its first key encrypts everything sent from now on.
     pub fn set_keyring(&mut self, keyring: Keyring) {
         self.ciphers = Some(Ciphers::new(keyring));

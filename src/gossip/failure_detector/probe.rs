@@ -307,6 +307,10 @@ impl Probes {
         let until = cx.now + cx.timing.probe_timeout;
         let to = SocketAddr::new(target.to_canonical(), port);
         let member = members.at(&ping.node, to);
+        // Another cluster may take this node for the previous owner of its address. A lone target would join the relay.
+        if member.is_none() && members.named(&ping.source_node).is_none() {
+            return;
+        }
         let relay = Relay {
             target: member,
             sequence: ping.seq,

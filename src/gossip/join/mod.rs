@@ -10,6 +10,8 @@
 
 pub(crate) mod proofs;
 pub(crate) mod reconnect;
+mod retry;
+mod seed;
 pub(crate) mod strangers;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -18,7 +20,7 @@ use std::time::Duration;
 
 use log::debug;
 
-use crate::gossip::action::{Action, Exchange, JoinResult, Purpose, Wanted};
+use crate::gossip::action::{Action, Exchange, JoinEntry, JoinResult, Purpose, Rejoin};
 use crate::gossip::context::Context;
 use crate::gossip::membership::state::Members;
 use crate::gossip::timing::Timer;
@@ -46,8 +48,10 @@ pub enum JoinFor {
 
 struct Join {
     pool: usize,
-    /// What [`Reconnect`](crate::gossip::join::reconnect::Reconnect) wants, if it began this join, and the addresses that were tried.
-    wanted: Option<(Wanted, Vec<SocketAddr>)>,
+    /// Why [`Reconnect`](crate::gossip::join::reconnect::Reconnect) started the join, if it did.
+    rejoin: Option<Rejoin>,
+    /// The result for each entry so far. Not collected for a client's join, which may have thousands of entries.
+    entries: Vec<JoinEntry>,
     /// Addresses that were not tried yet. Those that are no names come first.
     rest: VecDeque<Attempt>,
     /// Number of running attempts.
@@ -59,6 +63,24 @@ struct Join {
     count: usize,
     /// Errors, with the indices of the given addresses.
     failures: Vec<(usize, String)>,
+}
+
+impl Join {
+    /// Records an address of the entry at `index`, and returns whether to dial it.
+    fn admit(&mut self, members: &Members, index: usize, addr: SocketAddr) -> bool {
+        let Some(entry) = self.entries.get_mut(index) else {
+            return true;
+        };
+        entry.resolved.push(addr);
+        match &self.rejoin {
+            Some(_) if members.lives_at(addr) => false,
+            Some(Rejoin::Seed { only: Some(only) }) if !only.contains(&addr) => {
+                entry.withheld.push(addr);
+                false
+            }
+            _ => true,
+        }
+    }
 }
 
 struct Attempt {
@@ -133,6 +155,11 @@ impl Joins {
         self.running.len()
     }
 
+    /// Whether an attempt for this address or host name is running.
+    pub(crate) fn is_trying(&self, entry: &str) -> bool {
+        self.running.values().any(|attempt| attempt.text == entry)
+    }
+
     fn note_failure(&mut self, attempt: u64, error: &str) {
         let Some(attempt) = self.running.get(&attempt) else {
             return;
@@ -143,19 +170,22 @@ impl Joins {
         };
         debug!("memberlist: {text}");
         if let Some(join) = self.joins.get_mut(&attempt.join) {
+            if let Some(entry) = join.entries.get_mut(attempt.place) {
+                entry.failures.push(text.clone());
+            }
             join.failures.push((attempt.place, text));
         }
     }
 }
 
 impl Joins {
-    /// Starts a join, which [`Reconnect`](crate::gossip::join::reconnect::Reconnect) may have `wanted`. Returns its number.
+    /// Starts a join and returns its number.
     pub(crate) fn start(
         &mut self,
         cx: &mut Context,
         members: &Members,
         whose: JoinFor,
-        wanted: Option<Wanted>,
+        rejoin: Option<Rejoin>,
         addresses: &[String],
     ) -> u64 {
         let number = self.next_join;
@@ -174,9 +204,20 @@ impl Joins {
             }
         }
         rest.sort_by_key(|attempt| attempt.ip.is_none());
+        let mut entries = Vec::new();
+        if whose == JoinFor::Node {
+            entries.extend(addresses.iter().map(|text| JoinEntry {
+                text: text.clone(),
+                ..JoinEntry::default()
+            }));
+            for (entry, error) in &failures {
+                entries[*entry].failures.push(error.clone());
+            }
+        }
         let join = Join {
             pool: usize::from(whose == JoinFor::Node),
-            wanted: wanted.map(|wanted| (wanted, Vec::new())),
+            rejoin,
+            entries,
             rest: rest.into(),
             running: 0,
             latest: self.next_attempt,
@@ -208,10 +249,10 @@ impl Joins {
         self.go_on(cx, members);
     }
 
-    /// Cancels the joins of nodes that are gone.
-    pub(crate) fn cancel_of_gone(&mut self, cx: &mut Context, members: &Members) {
-        let is_of_gone = |join: &Join| matches!(join.wanted, Some((Wanted::Gone(_), _)));
-        let joins = self.joins.iter().filter(|(_, join)| is_of_gone(join));
+    /// Cancels the joins that follow a ping by name, because the address may have been reassigned since the ack.
+    pub(crate) fn cancel_member_rejoins(&mut self, cx: &mut Context, members: &Members) {
+        let joins = self.joins.iter();
+        let joins = joins.filter(|(_, join)| join.rejoin == Some(Rejoin::Member));
         for join in Vec::from_iter(joins.map(|(number, _)| *number)) {
             self.cancel(cx, members, join);
         }
@@ -337,11 +378,8 @@ impl Joins {
         };
         let to = SocketAddr::new(ip, attempt.address.port);
         attempt.dialled = Some(to);
-        if let Some((_, tried)) = join.and_then(|join| join.wanted.as_mut()) {
-            tried.push(to);
-            if members.lives_at(to) {
-                return self.ready.push_back(number);
-            }
+        if join.is_some_and(|join| !join.admit(members, attempt.place, to)) {
+            return self.ready.push_back(number);
         }
         if let Err(error) = members.admission.check_ip(to.ip()) {
             self.note_failure(number, &error);
@@ -369,8 +407,14 @@ impl Joins {
         let attempt = self.running.get(&number);
         match result {
             Ok(()) => {
-                let join = attempt.and_then(|attempt| self.joins.get_mut(&attempt.join));
-                join.into_iter().for_each(|join| join.count += 1);
+                if let Some(attempt) = attempt
+                    && let Some(join) = self.joins.get_mut(&attempt.join)
+                {
+                    join.count += 1;
+                    if let Some(entry) = join.entries.get_mut(attempt.place) {
+                        entry.joined.extend(attempt.dialled);
+                    }
+                }
             }
             Err(error) => self.note_failure(number, error),
         }
@@ -390,7 +434,8 @@ impl Joins {
         let failures = join.failures.into_iter().map(|(_, text)| text);
         cx.act(Action::EndJoin(JoinResult {
             join: number,
-            wanted: join.wanted,
+            rejoin: join.rejoin,
+            entries: join.entries,
             count: join.count,
             failures: failures.collect(),
         }));

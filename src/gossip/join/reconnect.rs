@@ -1,607 +1,378 @@
-//! Finds nodes that this one has no contact with: the seeds of the configuration, and members that are gone.
+//! Reconnects to departed members and to [seeds](super::seed), which heals partitions and rejoins the cluster after a restart.
 //!
-//! | node | comes from | asked by | an answer means | silence means |
-//! |---|---|---|---|---|
-//! | seed | configuration | push/pull, unless a living member is there | the node that answers belongs to this cluster | ask again, without end |
-//! | gone | failed members, the snapshot | ping by name | do a push/pull with it | ask less and less |
-//! | caller | its ping, while this node is alone | ping by name | peek whether it knows this node | forget it |
-//! | gone, and has left | members that left | not at all | | |
+//! **Schedule.** Every target has its own [`Retry`]: exponential backoff with jitter, from `probe_interval` up to
+//! `reconnect_interval`. The schedule sets the rate for the whole cluster. As in Serf (`serf.go`, `reconnect`), each of `n` live
+//! nodes makes only one in `n` of the attempts.
 //!
-//! What is asked by name can't join another node that has the address now. Now and then, a node that is gone is looked for
-//! by a *peek* instead: a push/pull without any nodes. The answer names the node there, and joins no cluster. If
-//! it is a known node, addresses have changed places, and it is joined. A stranger is left alone. An answer
-//! says who *had* the address, so none counts that may have waited while this node stood still.
+//! **Identity.** An address may have been reassigned to a node of another cluster, even one that has the same encryption key. A
+//! departed member is therefore pinged by name, which only a node of that name acknowledges, and joined only after the ack. Members
+//! may also have swapped addresses, so one attempt in four also pings an address that another member used before.
 //!
-//! All nodes of a cluster do the same, so the chance that this one asks falls with the number of living nodes: together
-//! they ask each node that is gone about once a second, and each seed a little less often. After a success, and after the
-//! start, this node is eager for some seconds: where one returns, others do.
-//!
-//! The list is bounded: of the nodes that are gone, those that never answered go first, as they may be invented.
+//! **Limits.** A node sends at most [`ATTEMPTS_PER_ROUND`] attempts per round, and starts one join per round, because a single
+//! push/pull reveals the rest of the cluster. The number of departed members that never acknowledged a ping is bounded, since they
+//! may be spoofed.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use log::{debug, info};
+use log::info;
 use rand::RngExt;
-use rand::rngs::StdRng;
+use rand::seq::IteratorRandom;
 
-use crate::gossip::action::{Action, Exchange, PEEKS_MAX, Peek, Purpose, Wanted};
+use super::retry::Retry;
+use super::seed::Seed;
+use crate::gossip::action::{Action, JoinEntry, Rejoin};
 use crate::gossip::context::Context;
 use crate::gossip::event::GossipEvent;
 use crate::gossip::membership::state::Members;
 use crate::model::NodeName;
 
-/// Time between rounds: for nodes that are gone, the same while eager, and for seeds.
-const GONE_INTERVAL: Duration = Duration::from_secs(1);
-const EAGER_INTERVAL: Duration = Duration::from_millis(500);
-const SEED_INTERVAL: Duration = Duration::from_secs(3);
-/// Longest time between rounds for seeds, in a large cluster.
-const SEED_INTERVAL_MAX: Duration = Duration::from_secs(60);
-/// How long this node is eager.
-const EAGER_TIME: Duration = Duration::from_secs(5);
-/// Most addresses at which a node that is gone is looked for.
-const PLACES_MAX: usize = 8;
-/// Most nodes that are gone asked in a round.
-const ASKED_AT_ONCE: usize = 8;
-/// Each time that a stranger answers for a seed, or at the address of a node that is gone, it is asked half as often, down
-/// to a share of 2 to the power of this. A host name whose member is known is looked up anew as seldom.
-const SEED_RESTS_MAX: u32 = 4;
-const GONE_RESTS_MAX: u32 = 9;
-/// After this time, and after each further one, a node that is gone is asked less often, down to a share.
-const GONE_LONG: Duration = Duration::from_secs(3600);
-const GONE_LONG_MAX: f64 = 4.0;
-/// Number of nodes that are gone and never answered, and are kept in a small cluster. In a larger one it is twice the
-/// number of verified nodes.
-const GONE_UNVERIFIED_MIN: usize = 512;
+/// Most departed members that a node pings in one round.
+const ATTEMPTS_PER_ROUND: usize = 8;
+/// A node's long-run budget of attempts per `reconnect_interval`. This is fewer packets than the single TCP connection attempt of a
+/// Serf agent, with its retransmissions.
+const ATTEMPTS_PER_INTERVAL: f64 = 4.0;
+/// Fraction of the attempts that also try another member's former address.
+const GUESS_PROBABILITY: f64 = 0.25;
+/// Most former addresses of returned members that are kept for these attempts.
+const VACATED_MAX: usize = 8;
+/// Most unverified departed members in a small cluster. A larger cluster keeps twice the number of its verified members.
+const UNVERIFIED_MIN: usize = 512;
 
-/// An address or host name to join, without a node's name.
-#[derive(Debug, Default)]
-struct Seed {
-    /// All addresses that it had when it was last tried.
-    places: Vec<SocketAddr>,
-    /// Whether it ever answered.
-    answered: bool,
-    /// Whether it has failed since it last answered.
-    failed: bool,
-    /// How often a stranger has answered in its place.
-    rests: u32,
-}
-
-impl Seed {
-    /// Whether a living member is known at each of its addresses.
-    fn is_known(&self, members: &Members) -> bool {
-        let mut places = self.places.iter();
-        places.len() > 0 && places.all(|place| members.lives_at(*place))
-    }
-}
-
-/// A member that failed or left, or a node of the snapshot that is no member yet.
+/// A member that failed or left, or a node from the snapshot that has not rejoined yet.
 #[derive(Debug)]
-struct Gone {
-    /// Its address, and others at which it may be now. The first is where it was last asked.
-    places: Vec<SocketAddr>,
+struct Departed {
+    addr: SocketAddr,
     since: Instant,
-    /// When it is forgotten, if it is only known by its ping: anybody can name any address in one.
-    until: Option<Instant>,
-    /// It comes back by itself if it wants to.
-    left: bool,
-    /// Whether it ever answered, or is known from this node's own files.
-    answered: bool,
-    /// Whether it was a member without ever answering: it may be unable to receive anything.
-    mute: bool,
-    /// When it was last chosen to be asked.
-    asked: Option<Instant>,
-    /// Whether it was asked before. It has not answered, or it would be back.
-    silent: bool,
-    /// Identifies the acks of its pings, as long as they are awaited.
-    sequence: Option<u32>,
-    /// How often a stranger has answered in its place.
-    rests: u32,
+    /// `None` if the member left. It then has to rejoin by itself, and only counts toward the limit on unverified members.
+    retry: Option<Retry>,
+    /// Whether the member ever acknowledged a ping from this node, or is listed in the snapshot.
+    verified: bool,
+    /// Whether the member failed without acknowledging a ping since it was last reported alive. It may be able to send only.
+    unresponsive: bool,
 }
 
-impl Gone {
-    /// Whether it is only known by its ping.
-    const fn is_caller(&self) -> bool {
-        self.until.is_some()
-    }
-
-    /// Adds addresses at which it may be, unless there are enough.
-    fn add_places(&mut self, more: &[SocketAddr]) {
-        for place in more {
-            if self.places.len() < PLACES_MAX && !self.places.contains(place) {
-                self.places.push(*place);
-            }
-        }
-    }
+/// A ping by name that awaits its ack.
+#[derive(Debug)]
+struct PendingPing {
+    name: NodeName,
+    addr: SocketAddr,
+    expires: Instant,
 }
 
-/// The nodes that this one looks for.
+/// The nodes that this node tries to reconnect to.
 #[derive(Debug)]
 pub(crate) struct Reconnect {
-    /// By their text in the configuration.
-    seeds: BTreeMap<NodeName, Seed>,
-    gone: BTreeMap<NodeName, Gone>,
-    /// Nodes that are gone and have unanswered pings, by sequence number.
-    pinged: HashMap<u32, NodeName>,
-    /// When to ask next.
-    gone_due: Option<Instant>,
-    seeds_due: Option<Instant>,
-    eager_until: Instant,
-    /// Earliest time of the next join of a node that has answered.
-    join_from: Instant,
-    /// What the joins under way are for.
-    joins: Vec<Wanted>,
-    /// The nodes that are being peeked at, and where. If nothing answers, that takes seconds, in which the network may heal: so pings
-    /// go on, perhaps to other addresses. After a pause, the address is no longer known.
-    peeks: HashMap<NodeName, Option<SocketAddr>>,
-    /// Addresses that nodes have left which have returned since the last round. Others may be there now.
-    vacated: Vec<SocketAddr>,
-    /// Number of nodes that are gone and never answered.
-    gone_unverified: usize,
+    seeds: Vec<Seed>,
+    departed: BTreeMap<NodeName, Departed>,
+    /// Number of entries in `departed` that are not verified.
+    unverified: usize,
+    /// Former addresses of members that returned at another address, oldest first.
+    vacated: VecDeque<SocketAddr>,
+    /// By sequence number.
+    pings: HashMap<u32, PendingPing>,
+    next_round: Option<Instant>,
+    /// No round starts before this time.
+    earliest_round: Instant,
+    /// Whether the next round restarts all schedules.
+    restart_pending: bool,
+    /// Rate limit for [`handle_unknown_pinger`](Self::handle_unknown_pinger).
+    ping_back_after: Instant,
     stopped: bool,
 }
 
+/// Targets.
 impl Reconnect {
-    pub(crate) fn new(now: Instant, seeds: &[String], rng: &mut StdRng) -> Self {
-        let seed = |text: &String| ((&**text).into(), Seed::default());
+    pub(crate) fn new(cx: &mut Context, seeds: &[String]) -> Self {
+        let seeds: Vec<Seed> = seeds.iter().map(|entry| Seed::new(cx, entry)).collect();
         Self {
-            seeds: seeds.iter().map(seed).collect(),
-            gone: BTreeMap::new(),
-            pinged: HashMap::new(),
-            gone_due: None,
-            // Random, because nodes that start together would all ask at the same time.
-            seeds_due: (!seeds.is_empty()).then(|| now + SEED_INTERVAL.mul_f64(rng.random())),
-            eager_until: now + EAGER_TIME,
-            join_from: now,
-            joins: Vec::new(),
-            peeks: HashMap::new(),
-            vacated: Vec::new(),
-            gone_unverified: 0,
+            next_round: seeds.iter().map(|seed| seed.retry.due()).min(),
+            seeds,
+            departed: BTreeMap::new(),
+            unverified: 0,
+            vacated: VecDeque::new(),
+            pings: HashMap::new(),
+            earliest_round: cx.now,
+            restart_pending: false,
+            ping_back_after: cx.now,
             stopped: false,
         }
     }
 
-    /// Stops looking for others, because this node leaves.
+    /// Drops all targets and accepts no new ones, because this node is leaving.
     pub(crate) fn stop(&mut self) {
         self.stopped = true;
-        self.seeds = BTreeMap::new();
-        self.gone = BTreeMap::new();
-        self.pinged = HashMap::new();
-        self.gone_unverified = 0;
-        self.gone_due = None;
-        self.seeds_due = None;
+        self.seeds = Vec::new();
+        self.departed = BTreeMap::new();
+        self.unverified = 0;
+        self.pings = HashMap::new();
+        self.next_round = None;
     }
 
-    /// Asks those that are gone more often for some seconds, because one has come back.
-    fn search_faster(&mut self, now: Instant) {
-        self.eager_until = now + EAGER_TIME;
-        let soon = now + EAGER_INTERVAL;
-        self.gone_due = self.gone_due.map(|due| due.min(soon));
-    }
-}
-
-/// The nodes that are gone.
-impl Reconnect {
-    /// The nodes that this one looks for.
-    pub(crate) fn gone(&self) -> impl Iterator<Item = &NodeName> {
-        let gone = self.gone.iter().filter(|(_, gone)| !gone.left);
-        gone.map(|(name, _)| name)
+    /// The departed members that this node tries to reconnect to.
+    pub(crate) fn targets(&self) -> impl Iterator<Item = &NodeName> {
+        let departed = self.departed.iter();
+        departed.filter_map(|(name, member)| member.retry.as_ref().map(|_| name))
     }
 
-    /// Whether this node looks for one of this name.
-    pub(crate) fn looks_for(&self, name: &str) -> bool {
-        self.gone.get(name).is_some_and(|gone| !gone.left)
+    fn target(&self, name: &str) -> Option<&Departed> {
+        let member = self.departed.get(name)?;
+        member.retry.as_ref().map(|_| member)
     }
 
-    /// Whether a node of this name that has belonged to this cluster is looked for.
-    pub(crate) fn misses(&self, name: &str) -> bool {
-        let gone = self.gone.get(name);
-        gone.is_some_and(|gone| !gone.left && !gone.is_caller())
+    /// The last known address of a member that this node tries to reconnect to.
+    pub(crate) fn target_addr(&self, name: &str) -> Option<SocketAddr> {
+        self.target(name).map(|member| member.addr)
     }
 
-    /// Where this node looks for one of this name, if it does.
-    pub(crate) fn sought_at(&self, name: &str) -> Option<SocketAddr> {
-        let gone = self.gone.get(name).filter(|gone| !gone.left)?;
-        gone.places.first().copied()
-    }
-
-    /// The address of a node that is gone and had not answered since others last said that it lives.
+    /// The address of a member that failed without acknowledging a ping since it was last reported alive.
     pub(crate) fn mute_at(&self, name: &str) -> Option<SocketAddr> {
-        let gone = self.gone.get(name)?;
-        let is_mute = gone.mute && !gone.left;
-        gone.places.first().copied().filter(|_| is_mute)
+        let member = self.target(name)?;
+        member.unresponsive.then_some(member.addr)
     }
 
-    /// Looks for a node that is gone until it is back or [forgotten](Self::forget). One that has `left` is only
-    /// remembered. `answered` tells whether it is real; without a value, the members are asked.
-    pub(crate) fn add_gone(
+    /// Records a departed member until it returns or is [forgotten](Self::forget). A member that has `left` is not contacted, unless
+    /// it is a seed. `verified` overrides what the membership table says about the member.
+    pub(crate) fn handle_departed(
         &mut self,
         cx: &mut Context,
         members: &Members,
         (name, addr): (NodeName, SocketAddr),
         left: bool,
-        answered: Option<bool>,
+        verified: Option<bool>,
     ) {
         if self.stopped {
             return;
         }
-        if !left {
-            self.gone_due.get_or_insert(cx.now);
+        for seed in &mut self.seeds {
+            if members.peers_active == 0 || seed.has_member(&name) {
+                seed.retry = Retry::new(cx);
+            }
         }
-        let gone = Gone {
-            places: vec![addr],
+        let member = Departed {
+            addr,
             since: cx.now,
-            until: None,
-            left,
-            answered: answered.unwrap_or_else(|| members.has_answered(&name)),
-            mute: answered.is_none() && members.is_mute(&name),
-            asked: None,
-            silent: false,
-            sequence: None,
-            rests: 0,
+            retry: (!left).then(|| Retry::new(cx)),
+            verified: verified.unwrap_or_else(|| members.has_answered(&name)),
+            unresponsive: verified.is_none() && members.is_mute(&name),
         };
-        self.remove(&name);
-        self.gone_unverified += usize::from(!gone.answered);
-        self.gone.insert(name, gone);
-        self.bound_unverified(cx, members);
+        self.forget(&name);
+        self.unverified += usize::from(!member.verified);
+        self.departed.insert(name, member);
+        self.evict_unverified(cx, members);
+        self.schedule_round(cx.now);
     }
 
-    /// Looks for a node that has pinged this one, though it is not known here: it may be from before this node restarted, or a stranger
-    /// that was asked to. This lasts for a round only, or for a peek: it pings again if it is real.
-    pub(crate) fn add_caller(
-        &mut self,
-        cx: &mut Context,
-        members: &Members,
-        caller: (NodeName, SocketAddr),
-    ) {
-        let name = caller.0.clone();
-        self.add_gone(cx, members, caller, false, None);
-        if let Some(gone) = self.gone.get_mut(&name) {
-            gone.until = Some(cx.now + GONE_INTERVAL);
-        }
-    }
-
-    /// Removes the oldest of the nodes that never answered, if there are too many.
-    fn bound_unverified(&mut self, cx: &mut Context, members: &Members) {
+    /// Evicts the oldest unverified members if there are too many.
+    fn evict_unverified(&mut self, cx: &mut Context, members: &Members) {
         let verified = members.nodes.len() - members.nodes.unverified();
-        let most = GONE_UNVERIFIED_MIN.max(2 * verified);
-        if self.gone_unverified <= most {
+        let limit = UNVERIFIED_MIN.max(2 * verified);
+        if self.unverified <= limit {
             return;
         }
-        let unverified = self.gone.iter().filter(|(_, gone)| !gone.answered);
+        let unverified = self.departed.iter().filter(|(_, member)| !member.verified);
         let mut oldest: Vec<_> = unverified
-            .map(|(name, gone)| (gone.since, name.clone()))
+            .map(|(name, member)| (member.since, name.clone()))
             .collect();
         oldest.sort_unstable();
-        // Many at once, so that a flood of invented nodes does not cost a look at all of them for each.
-        oldest.truncate(most / 8);
+        // Evicting in batches amortizes the scan under a flood of spoofed members.
+        oldest.truncate(limit / 8);
         for (_, name) in oldest {
-            self.remove(&name);
+            self.forget(&name);
             cx.emit(GossipEvent::Forgotten(name));
         }
     }
 
-    /// Stops looking for a node that was gone.
-    pub(crate) fn forget(&mut self, name: &NodeName) {
-        self.remove(name);
+    /// Stops reconnecting to a departed member. Returns its last known address.
+    pub(crate) fn forget(&mut self, name: &str) -> Option<SocketAddr> {
+        let member = self.departed.remove(name)?;
+        self.unverified -= usize::from(!member.verified);
+        Some(member.addr)
     }
 
-    fn remove(&mut self, name: &NodeName) -> Option<Gone> {
-        let gone = self.gone.remove(name)?;
-        self.gone_unverified -= usize::from(!gone.answered);
-        if let Some(sequence) = gone.sequence {
-            self.pinged.remove(&sequence);
-        }
-        Some(gone)
-    }
-
-    /// Handles that a member is back at an address. If it has moved, others may have moved as well: they are looked for at
-    /// its old address too.
-    pub(crate) fn handle_returned(&mut self, now: Instant, name: &NodeName, at: SocketAddr) {
-        if let Some(returned) = self.remove(name) {
-            self.search_faster(now);
-            for place in returned.places {
-                let is_new = place != at && !self.vacated.contains(&place);
-                if is_new && self.vacated.len() < PLACES_MAX {
-                    self.vacated.push(place);
-                }
+    /// Handles a member that joined or returned at `addr`.
+    pub(crate) fn handle_alive(&mut self, cx: &mut Context, name: &NodeName, addr: SocketAddr) {
+        if let Some(former) = self.forget(name).filter(|former| *former != addr) {
+            if self.vacated.len() == VACATED_MAX {
+                self.vacated.pop_front();
             }
+            self.vacated.push_back(former);
         }
+        for seed in &mut self.seeds {
+            seed.handle_alive(cx, name, addr);
+        }
+    }
+
+    /// Restarts all schedules, because this node was suspended or its network changed. Pending acks are discarded: they may come from
+    /// the previous owner of an address.
+    pub(crate) fn restart(&mut self, now: Instant) {
+        self.pings.clear();
+        if self.next_round.is_some() {
+            self.restart_pending = true;
+            self.schedule_round(now);
+        }
+    }
+
+    /// Schedules a round for `at`, or as soon after it as the rate limit allows, unless one is scheduled earlier.
+    fn schedule_round(&mut self, at: Instant) {
+        let at = at.max(self.earliest_round);
+        self.next_round = Some(self.next_round.map_or(at, |next| next.min(at)));
+    }
+
+    fn retries(&mut self) -> impl Iterator<Item = &mut Retry> {
+        let departed = self.departed.values_mut();
+        let departed = departed.filter_map(|member| member.retry.as_mut());
+        departed.chain(self.seeds.iter_mut().map(|seed| &mut seed.retry))
     }
 }
 
-/// Asking.
+/// Attempts.
 impl Reconnect {
     /// When to call [`handle_timeout`](Self::handle_timeout) next.
-    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        let due = [self.gone_due, self.seeds_due];
-        due.into_iter().flatten().min()
+    pub(crate) const fn poll_timeout(&self) -> Option<Instant> {
+        self.next_round
     }
 
-    /// Asks some of the nodes whose round is due.
+    /// Runs a round: makes the attempts that are due.
     pub(crate) fn handle_timeout(&mut self, cx: &mut Context, members: &Members) {
-        let now = cx.now;
-        if self.gone_due.take_if(|due| *due <= now).is_some() {
-            self.ask_gone(cx, members);
+        self.pings.retain(|_, ping| cx.now < ping.expires);
+        if std::mem::take(&mut self.restart_pending) {
+            self.retries().for_each(|retry| *retry = Retry::new(cx));
         }
-        if self.seeds_due.take_if(|due| *due <= now).is_some() {
-            self.ask_seeds(cx, members);
+        let live = members.peers_active + 1;
+        let ceiling = cx.timing.reconnect_interval;
+        for seed in &mut self.seeds {
+            if seed.retry.poll(cx, live, ceiling) {
+                seed.retry.consume(cx, ceiling);
+                seed.attempt(cx, members);
+            }
+        }
+        self.ping_departed(cx, members, live);
+        self.earliest_round = cx.now + round_interval(cx);
+        self.next_round = None;
+        if let Some(due) = self.retries().map(|retry| retry.due()).min() {
+            self.schedule_round(due);
         }
     }
 
-    /// Asks some of the nodes that are gone: on average, all living nodes together ask each one in every round.
-    fn ask_gone(&mut self, cx: &mut Context, members: &Members) {
-        let now = cx.now;
-        let is_over = |gone: &Gone| gone.until.is_some_and(|until| until <= now);
-        let callers = self.gone.iter();
-        let callers =
-            callers.filter(|(name, gone)| is_over(gone) && !self.peeks.contains_key(*name));
-        let callers: Vec<NodeName> = callers.map(|(name, _)| name.clone()).collect();
-        for name in callers {
-            self.remove(&name);
+    fn ping_departed(&mut self, cx: &mut Context, members: &Members, live: usize) {
+        let ceiling = self.departed_ceiling(cx, live);
+        let mut ready = Vec::new();
+        for (name, member) in &mut self.departed {
+            if let Some(retry) = &mut member.retry
+                && retry.poll(cx, live, ceiling)
+            {
+                ready.push((name, member.addr, retry));
+            }
         }
-        let eager = now < self.eager_until;
-        let living = members.peers_active as f64 + 1.0;
-        let vacated = std::mem::take(&mut self.vacated);
-        let mut any = false;
+        // The remaining targets stay ready. The choice is random so that nodes with the same snapshot spread their joins.
         let mut chosen = Vec::new();
-        for (name, gone) in self.gone.iter_mut().filter(|(_, gone)| !gone.left) {
-            any = true;
-            gone.add_places(&vacated);
-            let gone_for = now.saturating_duration_since(gone.since);
-            let patience = 1.0 + gone_for.as_secs_f64() / GONE_LONG.as_secs_f64();
-            // It is asked in one of so many rounds.
-            let rounds = match gone.rests {
-                0 if eager => 1.0,
-                0 => living * patience.min(GONE_LONG_MAX),
-                rests => living * rounds_at_rest(rests.min(GONE_RESTS_MAX)),
-            };
-            let is_chosen = cx.rng.random::<f64>() * rounds < 1.0;
-            if is_chosen && !self.joins.contains(&Wanted::Gone(name.clone())) {
-                // Those that were not asked for longest come first.
-                chosen.push((gone.asked, cx.rng.random::<u32>(), name.clone()));
-            }
+        for (name, addr, retry) in ready.into_iter().sample(&mut cx.rng, ATTEMPTS_PER_ROUND) {
+            retry.consume(cx, ceiling);
+            chosen.push((name.clone(), addr));
         }
-        let interval = if eager { EAGER_INTERVAL } else { GONE_INTERVAL };
-        self.gone_due = any.then_some(now + interval);
-        chosen.sort_unstable();
-        for (_, _, name) in chosen.into_iter().take(ASKED_AT_ONCE) {
-            self.ask_somewhere(cx, members, &name);
+        for (name, addr) in chosen {
+            let is_reassigned = members.lives_at(addr);
+            if (is_reassigned || cx.rng.random_bool(GUESS_PROBABILITY))
+                && let Some(guess) = self.guess_addr(cx, addr)
+                && !members.lives_at(guess)
+            {
+                self.ping(cx, members, name.clone(), guess);
+            }
+            if !is_reassigned {
+                self.ping(cx, members, name, addr);
+            }
         }
     }
 
-    /// Asks a node that is gone at one of the addresses where it may be, but not at those of other members.
-    fn ask_somewhere(&mut self, cx: &mut Context, members: &Members, name: &NodeName) {
-        let Some(gone) = self.gone.get_mut(name) else {
-            return;
+    /// The backoff ceiling for departed members. It exceeds `reconnect_interval` where a node's budget requires that. A node that is
+    /// alone sends no probes and spends its whole budget, so that it reconnects sooner when its network comes back.
+    fn departed_ceiling(&self, cx: &Context, live: usize) -> Duration {
+        let load = self.targets().count() as f64 / (live as f64 * ATTEMPTS_PER_INTERVAL);
+        let scale = if live == 1 { load } else { load.max(1.0) };
+        cx.timing.reconnect_interval.mul_f64(scale)
+    }
+
+    /// Picks a random address other than `except` that a member used before.
+    fn guess_addr(&self, cx: &mut Context, except: SocketAddr) -> Option<SocketAddr> {
+        let departed = self.departed.values();
+        let targets = departed.filter(|member| member.retry.is_some());
+        let addrs = targets.map(|member| member.addr);
+        let addrs = addrs.chain(self.vacated.iter().copied());
+        let addrs: Vec<SocketAddr> = addrs.filter(|addr| *addr != except).collect();
+        addrs.into_iter().choose(&mut cx.rng)
+    }
+
+    /// Handles a ping from a node that is not in the membership table. If this node is alone, the sender probably knows it from
+    /// before a restart, so it is pinged back and joined like a departed member.
+    pub(crate) fn handle_unknown_pinger(
+        &mut self,
+        cx: &mut Context,
+        members: &Members,
+        name: &str,
+        addr: SocketAddr,
+    ) {
+        // Anyone can forge a ping, so it must not redirect the search for a known name.
+        let is_new = !name.is_empty() && self.target(name).is_none();
+        if members.peers_active == 0 && is_new && !self.stopped && self.ping_back_after <= cx.now {
+            self.ping_back_after = cx.now + round_interval(cx);
+            self.pings.retain(|_, ping| cx.now < ping.expires);
+            self.ping(cx, members, name.into(), addr);
+        }
+    }
+
+    fn ping(&mut self, cx: &mut Context, members: &Members, name: NodeName, addr: SocketAddr) {
+        // The sequence number is a nonce, so that only the receiver can acknowledge the ping.
+        let sequence = cx.unguessable();
+        // The receiver may belong to another cluster, so no broadcasts are piggybacked.
+        cx.send_alone(addr, &members.ping(sequence, &name));
+        let expires = cx.now + 2 * cx.timing.probe_interval;
+        let ping = PendingPing {
+            name,
+            addr,
+            expires,
         };
-        gone.asked = Some(cx.now);
-        let is_free = |at: &usize| !members.lives_at(gone.places[*at]);
-        let free: Vec<usize> = (0..gone.places.len()).filter(is_free).collect();
-        if free.is_empty() {
-            return;
-        }
-        let at = free[cx.rng.random_range(0..free.len())];
-        if at > 0 {
-            // A late ack from another address must not count for this one.
-            gone.places.swap(0, at);
-            if let Some(sequence) = gone.sequence.take() {
-                self.pinged.remove(&sequence);
-            }
-        }
-        let to = gone.places[0];
-        let was_silent = std::mem::replace(&mut gone.silent, true);
-        let rests = gone.rests > 0;
-        // A quarter of the questions to a node that was silent before are peeks.
-        let peeks = rests || was_silent && cx.rng.random::<f64>() < 0.25;
-        let has_peeked = peeks && self.peek(cx, name, to);
-        if !has_peeked
-            && !rests
-            && let Some(gone) = self.gone.get_mut(name)
-        {
-            gone.sequence.take_if(|old| !self.pinged.contains_key(old));
-            // Random, so that only the pinged node can answer.
-            let sequence = *gone.sequence.get_or_insert_with(|| cx.unguessable());
-            self.pinged.insert(sequence, name.clone());
-            // It may be dead or invented, so no broadcasts are piggybacked.
-            cx.send_alone(to, &members.ping(sequence, name));
-        }
-    }
-
-    /// Looks who has this address of a node that is gone, unless that is being done or there are too many peeks. Returns whether it does.
-    fn peek(&mut self, cx: &mut Context, name: &NodeName, at: SocketAddr) -> bool {
-        let has_room = self.joins.len() + self.peeks.len() < PEEKS_MAX;
-        let peeks = has_room && !self.peeks.contains_key(name);
-        if peeks {
-            self.peeks.insert(name.clone(), Some(at));
-            let peek = Peek::Gone(name.clone());
-            cx.open(at, Purpose::Exchange(Exchange::Peek(peek)));
-        }
-        peeks
-    }
-
-    /// Asks some of the seeds: on average, all living nodes together ask each one every second.
-    fn ask_seeds(&mut self, cx: &mut Context, members: &Members) {
-        let living = members.peers_active as f64 + 1.0;
-        // A large cluster wakes its nodes seldom, and never without a node to ask.
-        let interval = Duration::from_secs_f64(living).clamp(SEED_INTERVAL, SEED_INTERVAL_MAX);
-        let next = interval.mul_f64(cx.rng.random_range(0.5..1.5));
-        self.seeds_due = Some(cx.now + next);
-        let rounds = (living / interval.as_secs_f64()).max(1.0);
-        let seeds: Vec<NodeName> = self.seeds.keys().cloned().collect();
-        for text in seeds {
-            // One that does not refuse may be asked again before the last attempt has ended: the network may have healed. Half of the
-            // room stays for peeks.
-            let is_of_seed = |wanted: &&Wanted| matches!(wanted, Wanted::Seed(_));
-            if self.joins.iter().filter(is_of_seed).count() >= PEEKS_MAX / 2 {
-                return;
-            }
-            let Some(seed) = self.seeds.get(&text) else {
-                continue;
-            };
-            let is_known = seed.is_known(members);
-            let rests = if is_known {
-                SEED_RESTS_MAX
-            } else {
-                seed.rests.min(SEED_RESTS_MAX)
-            };
-            if is_known && !seed.answered {
-                // It has found this node first.
-                self.tell_of_seed(cx, members, &text, false, &[]);
-            }
-            if cx.rng.random::<f64>() * rounds * rounds_at_rest(rests) < 1.0 {
-                let address = text.to_string();
-                self.join(cx, Wanted::Seed(text), address);
-            }
-        }
-    }
-
-    fn join(&mut self, cx: &mut Context, wanted: Wanted, address: String) {
-        debug!("memberlist: looking for a node at {address}");
-        self.joins.push(wanted.clone());
-        cx.act(Action::Join(wanted, address));
+        self.pings.insert(sequence, ping);
     }
 }
 
-/// Answers.
+/// Results.
 impl Reconnect {
-    /// Handles an ack. Returns whether it belongs to a ping of a node that is gone.
+    /// Handles an ack, and joins its sender if this node has pinged it by name. Returns whether the ack was expected.
     pub(crate) fn handle_ack(&mut self, cx: &mut Context, sequence: u32) -> bool {
-        let Some(name) = self.pinged.get(&sequence).cloned() else {
+        let ping = self.pings.remove(&sequence);
+        let Some(PendingPing { name, addr, .. }) = ping.filter(|ping| cx.now < ping.expires) else {
             return false;
         };
-        match self.sought_at(&name) {
-            Some(at) if !self.misses(&name) => _ = self.peek(cx, &name, at),
-            at => self.handle_sign(cx, &name, at),
-        }
+        self.pings.clear();
+        info!("serf: attempting reconnect to {name} {addr}");
+        cx.act(Action::Join(Rejoin::Member, addr.to_string()));
         true
     }
 
-    /// Handles the end of a peek. `is_ours` tells whether the node there belongs to this cluster; it is `None` without an answer.
-    pub(crate) fn handle_peek(&mut self, cx: &mut Context, name: &NodeName, is_ours: Option<bool>) {
-        let at = self.peeks.remove(name).flatten();
-        match is_ours {
-            Some(true) => self.handle_sign(cx, name, at),
-            Some(false) => {
-                if let Some(gone) = self.gone.get_mut(name) {
-                    gone.rests = gone.rests.saturating_add(1);
-                }
-            }
-            None => {}
-        }
-    }
-
-    /// Handles that this node has stood still, and that the joins of nodes that are gone were cancelled: they are asked anew, and what
-    /// they have answered so far is void.
-    pub(crate) fn handle_pause(&mut self, now: Instant) {
-        self.pinged = HashMap::new();
-        self.peeks.values_mut().for_each(|at| *at = None);
-        self.joins
-            .retain(|wanted| matches!(wanted, Wanted::Seed(_)));
-        self.search_faster(now);
-    }
-
-    /// Joins a node that is gone and has answered at this address, unless another one was joined just now.
-    fn handle_sign(&mut self, cx: &mut Context, name: &NodeName, at: Option<SocketAddr>) {
-        let Some(gone) = self.gone.get_mut(name) else {
-            return;
-        };
-        gone.rests = 0;
-        self.search_faster(cx.now);
-        let wanted = Wanted::Gone(name.clone());
-        if let Some(to) = at
-            && cx.now >= self.join_from
-            && !self.joins.contains(&wanted)
-        {
-            info!("serf: {name} answers at {to}; comparing states with it");
-            self.join_from = cx.now + EAGER_INTERVAL;
-            self.join(cx, wanted, to.to_string());
-        }
-    }
-
-    /// Handles the end of a join, in which these addresses were tried. Returns whether the push/pull may have made a difference: it
-    /// does not with a seed that is a member at another address.
+    /// Handles the result for one entry of a join that this node or its owner started. Returns whether the entry is a seed that
+    /// led to a new contact.
     pub(crate) fn handle_joined(
         &mut self,
         cx: &mut Context,
         members: &Members,
-        wanted: &Wanted,
-        tried: Vec<SocketAddr>,
-        failures: &[String],
-        answered: bool,
+        entry: &JoinEntry,
     ) -> bool {
-        if let Some(at) = self.joins.iter().position(|open| open == wanted) {
-            self.joins.swap_remove(at);
-        }
-        let rested = match wanted {
-            Wanted::Seed(text) => {
-                let leaves = self.has_left(&tried);
-                if let Some(seed) = self.seeds.get_mut(text) {
-                    seed.places = tried;
-                }
-                self.tell_of_seed(cx, members, text, answered, failures);
-                self.seeds.get_mut(text).map_or(0, |seed| {
-                    let is_stranger = answered && !leaves && !seed.is_known(members);
-                    let rests = if is_stranger {
-                        seed.rests.saturating_add(1)
-                    } else {
-                        0
-                    };
-                    std::mem::replace(&mut seed.rests, rests)
-                })
-            }
-            // It has just answered as a known node.
-            Wanted::Gone(_) => 0,
+        let Some(seed) = self.seeds.iter_mut().find(|seed| seed.is(&entry.text)) else {
+            return false;
         };
-        let is_news = answered && rested == 0;
-        if is_news {
-            self.search_faster(cx.now);
+        let is_new_contact = seed.handle_joined(cx, members, entry);
+        for (name, addr) in seed.ping_targets(cx, members, entry) {
+            self.ping(cx, members, name, addr);
         }
-        is_news
-    }
-
-    /// Whether a member that left was at one of these addresses. It answers until it has ended, and may soon be back.
-    fn has_left(&self, tried: &[SocketAddr]) -> bool {
-        let left = self.gone.values().filter(|gone| gone.left);
-        let mut places = left.flat_map(|gone| &gone.places);
-        places.any(|place| tried.contains(place))
-    }
-
-    /// Tells the delegate when a seed does not answer, and when the first one has. Without failures, the seed is a member already.
-    fn tell_of_seed(
-        &mut self,
-        cx: &mut Context,
-        members: &Members,
-        text: &NodeName,
-        joined: bool,
-        failures: &[String],
-    ) {
-        let is_first = !self.seeds.values().any(|seed| seed.answered);
-        let Some(seed) = self.seeds.get_mut(text) else {
-            return;
-        };
-        if !joined && !failures.is_empty() {
-            if !std::mem::replace(&mut seed.failed, true) {
-                cx.emit(GossipEvent::SeedFailed {
-                    seed: text.clone(),
-                    reason: failures.join("; "),
-                });
-            }
-        } else if members.peers_active > 0 && seed.places != [members.advertise] {
-            // Otherwise it is this node itself.
-            seed.failed = false;
-            seed.answered = true;
-            if is_first {
-                cx.emit(GossipEvent::SeedAnswered(text.clone()));
-            }
-        }
+        is_new_contact
     }
 }
 
-/// A node that was found to be a stranger so often is asked in one of so many rounds.
-fn rounds_at_rest(rests: u32) -> f64 {
-    libm::exp2(f64::from(rests))
+/// Shortest time between two rounds.
+const fn round_interval(cx: &Context) -> Duration {
+    cx.timing.probe_timeout
 }
 
 #[cfg(test)]

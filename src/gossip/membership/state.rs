@@ -263,6 +263,13 @@ impl Members {
         nodes.any(|node| node.state == NodeState::Alive && node.info.socket_addr() == addr)
     }
 
+    /// The name of the active member at an address, which may be this node.
+    pub(crate) fn name_at(&self, addr: SocketAddr) -> Option<&NodeName> {
+        let mut nodes = self.nodes.iter();
+        let node = nodes.find(|node| !node.is_gone() && node.info.socket_addr() == addr)?;
+        Some(&node.info.name)
+    }
+
     /// Whether a member has not answered since others last said that it lives.
     pub(crate) fn is_mute(&self, name: &str) -> bool {
         self.named(name)

@@ -306,8 +306,9 @@ impl Gossip {
             Rebroadcast::Yes
         };
         let stop = loop {
-            let is_known =
-                |name: &str| self.reconnect.misses(name) || self.members.living(name).is_some();
+            let is_known = |name: &str| {
+                self.reconnect.target_addr(name).is_some() || self.members.living(name).is_some()
+            };
             match merge.step(&mut self.cx, &self.members, is_known) {
                 Step::Next => {}
                 Step::Merge {
@@ -420,6 +421,7 @@ impl Gossip {
             return;
         }
         self.members.set_advertise(advertise);
+        self.reconnect.restart(now);
         self.broadcast_alive(LOCAL, BroadcastOptions::default());
         self.emit_node(LOCAL, GossipEvent::Updated);
         let accepted = now + self.cx.timing.probe_timeout * PROBE_TIMEOUTS_TO_MOVE;

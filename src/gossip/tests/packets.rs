@@ -504,9 +504,13 @@ fn an_address_that_is_no_member_s_gets_hardly_more_than_who_names_it_sends() {
 fn who_has_left_is_not_looked_for_because_of_a_last_ping() {
     let mut scene = Scene::quietly_among(1);
     scene.hear(&dead("n2", "n2", 1));
-    for (name, last, gone) in [("n2", 2, 0), ("n7", 7, 1)] {
+    scene.packets();
+    for (name, last, is_pinged) in [("n2", 2, false), ("n7", 7, true)] {
         scene.hear(&ping("me", source(name, last)));
-        assert_eq!(scene.gossip.gone().count(), gone, "{name}");
+        let sent = scene.packets();
+        let mut messages = sent.iter().map(|(_, message)| Message::decode(message));
+        let has_ping = messages.any(|message| matches!(message, Ok(Message::Ping(_))));
+        assert_eq!(has_ping, is_pinged, "{name}");
     }
 }
 

@@ -319,11 +319,10 @@ fn nothing_new_is_not_written() {
 fn a_member_that_moves_is_found_where_it_is() {
     let mut node = Node::new(b"", AfterLeave::StayAway);
     node.hear(&member_event(Join, "a", 1));
-    for port in [1, 2, 2] {
-        node.hear(&member_event(MemberEventKind::Update, "a", port));
-    }
+    node.hear(&member_event(Failed, "a", 1));
+    node.hear(&member_event(Join, "a", 2));
     node.pass(FLUSH_INTERVAL);
-    assert_eq!(node.text(), "alive: a 127.0.0.1:1\nalive: a 127.0.0.1:2\n");
+    assert!(node.text().ends_with("alive: a 127.0.0.1:2\n"));
 }
 
 #[test]

@@ -147,6 +147,6 @@ fn a_seed_s_silence_is_told_once_and_the_first_answer_too() {
     // It finds this node first. It is a member then, and need not be asked.
     scene.meet("n2", 2);
     scene.wait(Duration::from_secs(5));
-    let answered = Output::SeedAnswered { seed: "n2".into() };
+    let answered = Output::SeedAnswered { seed: seed.into() };
     assert_eq!(news(&mut scene), [answered]);
 }

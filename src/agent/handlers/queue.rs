@@ -1,0 +1,136 @@
+//! The backlog of events whose handlers have not all started.
+//!
+//! The queue is FIFO, except that it skips a handler that is busy. It keeps a cursor past the events that wait only for busy
+//! handlers, so that the backlog of a hung handler is scanned once and not for every new event.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use super::EventScript;
+use crate::model::Event;
+
+/// An event with handlers that have not started.
+#[derive(Debug)]
+struct Pending {
+    /// Position in the order of arrival, across all queues.
+    sequence: u64,
+    event: Arc<Event>,
+    /// The commands still to start. `None` until the event is first considered, because a reload may change the handlers.
+    commands: Option<VecDeque<Arc<str>>>,
+}
+
+/// A command that could start now. It is valid until the queue changes.
+#[derive(Debug)]
+pub(super) struct Candidate {
+    pub(super) sequence: u64,
+    pub(super) event: Arc<Event>,
+    pub(super) command: Arc<str>,
+    /// Index among the event's remaining commands.
+    index: usize,
+}
+
+/// Events in order of arrival.
+#[derive(Debug, Default)]
+pub(super) struct Queue {
+    pending: VecDeque<Pending>,
+    bytes: usize,
+    /// Number of events at the front that wait only for busy handlers.
+    skipped: usize,
+}
+
+impl Queue {
+    pub(super) fn len(&self) -> usize {
+        self.pending.len()
+    }
+
+    /// Approximate memory held by the events, in bytes.
+    pub(super) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// The sequence number of the oldest event.
+    pub(super) fn oldest(&self) -> Option<u64> {
+        self.pending.front().map(|pending| pending.sequence)
+    }
+
+    pub(super) fn push(&mut self, sequence: u64, event: Event) {
+        self.bytes += event_bytes(&event);
+        self.pending.push_back(Pending {
+            sequence,
+            event: Arc::new(event),
+            commands: None,
+        });
+    }
+
+    pub(super) fn drop_oldest(&mut self) {
+        self.remove(0);
+        self.skipped = self.skipped.saturating_sub(1);
+    }
+
+    /// Reconsiders the skipped events, because a handler is no longer busy.
+    pub(super) const fn rewind(&mut self) {
+        self.skipped = 0;
+    }
+
+    /// Finds the first command for which `is_busy` is false.
+    pub(super) fn peek(
+        &mut self,
+        scripts: &[EventScript],
+        is_busy: impl Fn(&str, &Event) -> bool,
+    ) -> Option<Candidate> {
+        while let Some(pending) = self.pending.get_mut(self.skipped) {
+            let event = &pending.event;
+            let commands = pending.commands.get_or_insert_with(|| {
+                let matching = scripts.iter().filter(|script| script.matches(event));
+                matching.map(|script| Arc::clone(&script.script)).collect()
+            });
+            if let Some(index) = commands.iter().position(|command| !is_busy(command, event)) {
+                return Some(Candidate {
+                    sequence: pending.sequence,
+                    event: Arc::clone(event),
+                    command: Arc::clone(&commands[index]),
+                    index,
+                });
+            }
+            if commands.is_empty() {
+                self.remove(self.skipped);
+            } else {
+                self.skipped += 1;
+            }
+        }
+        None
+    }
+
+    /// Removes the command that [`peek`](Self::peek) has just returned.
+    pub(super) fn take(&mut self, candidate: &Candidate) {
+        let pending = self.pending.get_mut(self.skipped);
+        if let Some(commands) = pending.and_then(|pending| pending.commands.as_mut()) {
+            commands.remove(candidate.index);
+            if commands.is_empty() {
+                self.remove(self.skipped);
+            }
+        }
+    }
+
+    fn remove(&mut self, index: usize) {
+        if let Some(pending) = self.pending.remove(index) {
+            self.bytes -= event_bytes(&pending.event);
+        }
+    }
+}
+
+/// The approximate memory that an event holds while it is queued.
+pub(super) fn event_bytes(event: &Event) -> usize {
+    let content = match event {
+        Event::Member(event) => {
+            let tags = |(key, value): (&str, &str)| key.len() + value.len();
+            let members = event.members.iter();
+            members
+                .map(|member| 256 + member.name.len() + member.tags.iter().map(tags).sum::<usize>())
+                .sum()
+        }
+        Event::User(event) => event.name.len() + event.payload.len(),
+        Event::Query(event) => event.name.len() + event.payload.len(),
+    };
+    size_of::<Pending>() + size_of::<Event>() + content
+}

@@ -1,0 +1,83 @@
+//! The reconnect schedule of one target: exponential backoff whose attempts are divided among the live members.
+//!
+//! All members notice the same departure and run the same schedule. Each step of the schedule gives a node `1 / n` of an attempt,
+//! where `n` is the current number of live members, and the node acts once it has collected a whole attempt. The initial fraction is
+//! random, so the members take turns. Serf draws a random number at each step instead; the average rate is the same, but a deficit
+//! counter also bounds the time to the next attempt.
+
+use std::time::{Duration, Instant};
+
+use rand::RngExt;
+
+use crate::gossip::context::Context;
+use crate::util::backoff::{Backoff, BackoffPolicy};
+
+/// With this multiplier, the delay is about a quarter of the time that the target has been unreachable. A short partition heals
+/// within seconds, and the LAN profile reaches its ceiling after two minutes.
+const POLICY: BackoffPolicy = BackoffPolicy {
+    multiplier: 1.25,
+    jitter: 0.2,
+};
+
+/// When this node makes its next attempt to reach a target.
+#[derive(Debug)]
+pub(super) struct Retry {
+    backoff: Backoff,
+    next_step: Instant,
+    /// The fraction of an attempt that this node has collected. At 1 or more, an attempt is ready.
+    credit: f64,
+}
+
+impl Retry {
+    /// Starts a schedule whose first step is due immediately.
+    pub(super) fn new(cx: &mut Context) -> Self {
+        // In a partition, many schedules start at the same time. A random phase spreads their steps evenly, so the first attempt after
+        // the network heals comes sooner.
+        let phase = cx.rng.random_range(1.0..POLICY.multiplier);
+        Self {
+            backoff: Backoff::new(cx.timing.probe_interval.mul_f64(phase)),
+            next_step: cx.now,
+            credit: cx.rng.random(),
+        }
+    }
+
+    /// Starts a schedule whose first step is due after `delay`, and results in an attempt regardless of the cluster size.
+    pub(super) fn starting_with_attempt(cx: &mut Context, delay: Duration) -> Self {
+        let retry = Self::new(cx);
+        Self {
+            next_step: cx.now + delay,
+            credit: 1.0 + retry.credit,
+            ..retry
+        }
+    }
+
+    /// When to call [`poll`](Self::poll) next.
+    pub(super) const fn due(&self) -> Instant {
+        self.next_step
+    }
+
+    /// Advances the schedule in a cluster of `live` members. Returns whether an attempt is ready. It stays ready, and the schedule
+    /// stays due, until it is [consumed](Self::consume).
+    pub(super) fn poll(&mut self, cx: &mut Context, live: usize, ceiling: Duration) -> bool {
+        if cx.now < self.next_step {
+            return false;
+        }
+        if self.credit < 1.0 {
+            self.credit += 1.0 / live as f64;
+        }
+        if self.credit < 1.0 {
+            self.step(cx, ceiling);
+        }
+        self.credit >= 1.0
+    }
+
+    /// Records that the ready attempt was made.
+    pub(super) fn consume(&mut self, cx: &mut Context, ceiling: Duration) {
+        self.credit -= 1.0;
+        self.step(cx, ceiling);
+    }
+
+    fn step(&mut self, cx: &mut Context, ceiling: Duration) {
+        self.next_step = cx.now + self.backoff.next_delay(POLICY, ceiling, &mut cx.rng);
+    }
+}

@@ -1,0 +1,66 @@
+//! Truncated exponential backoff with jitter.
+//!
+//! Each delay is a constant factor longer than the previous one, up to a ceiling. A random fraction is subtracted from every delay,
+//! so that nodes that started retrying together drift apart. See "GRPC Connection Backoff Protocol" for the same algorithm.
+
+use std::time::Duration;
+
+use rand::RngExt;
+use rand::rngs::StdRng;
+
+/// The shape of a backoff schedule.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct BackoffPolicy {
+    /// Ratio between consecutive delays. At least 1.
+    pub(crate) multiplier: f64,
+    /// Largest fraction of a delay that is subtracted at random. Between 0 and 1.
+    pub(crate) jitter: f64,
+}
+
+/// The position in a backoff schedule.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Backoff {
+    /// The next delay, before truncation and jitter.
+    delay: Duration,
+}
+
+impl Backoff {
+    /// Starts a schedule whose first delay is `initial`.
+    pub(crate) const fn new(initial: Duration) -> Self {
+        Self { delay: initial }
+    }
+
+    /// Returns the next delay, which is at most `ceiling`. The ceiling may change between calls.
+    pub(crate) fn next_delay(
+        &mut self,
+        policy: BackoffPolicy,
+        ceiling: Duration,
+        rng: &mut StdRng,
+    ) -> Duration {
+        let delay = self.delay.min(ceiling);
+        self.delay = delay.mul_f64(policy.multiplier);
+        delay.mul_f64(1.0 - policy.jitter * rng.random::<f64>())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::SeedableRng;
+
+    use super::*;
+
+    #[test]
+    fn delays_grow_to_the_ceiling_and_vary_within_the_jitter() {
+        let policy = BackoffPolicy {
+            multiplier: 2.0,
+            jitter: 0.25,
+        };
+        let mut rng = StdRng::seed_from_u64(1);
+        let mut backoff = Backoff::new(Duration::from_secs(1));
+        for nominal in [1.0, 2.0, 4.0, 8.0, 10.0, 10.0] {
+            let delay = backoff.next_delay(policy, Duration::from_secs(10), &mut rng);
+            let ratio = delay.as_secs_f64() / nominal;
+            assert!((0.75..1.0).contains(&ratio), "{delay:?} for {nominal} s");
+        }
+    }
+}
