@@ -10,9 +10,10 @@ use super::Gossip;
 use super::action::{Exchange, Purpose};
 use super::codec::keyring::Keyring;
 use super::codec::message::Message;
+use super::codec::shared_message::SharedMessage;
 use super::diagnostics::journal::{Journal, Note};
 use super::diagnostics::refusals::Refusals;
-use super::dissemination::queue::{BroadcastOptions, Queue};
+use super::dissemination::{BroadcastOptions, Queue};
 use super::event::GossipEvent;
 use super::failure_detector::paths::Packets;
 use super::join::JoinFor;
@@ -57,36 +58,22 @@ impl Gossip {
         options: BroadcastOptions,
     ) {
         self.cx.now = now;
-        if self.cx.is_large(message) {
-            return self.broadcast_large(message, &options);
-        }
-        let cx = &mut self.cx;
-        let sparingly = self.push_pulls.is_catching_up();
+        let message = SharedMessage::user(message);
         self.dissemination
-            .broadcast(cx, &self.members, queue, message, options, sparingly);
-    }
-
-    /// Broadcasts a user message that is too long for a packet: one of this node's own, which is urgent, to each active
-    /// node, and any other to a few.
-    fn broadcast_large(&mut self, message: &[u8], options: &BroadcastOptions) {
-        let count = if options.urgent {
-            usize::MAX
-        } else {
-            self.cx.timing.gossip_nodes
-        };
-        let picked = self.members.pick_active(&mut self.cx.rng, count);
-        let picked = picked.into_iter().filter_map(|id| self.members.get(id));
-        let targets: Vec<_> = picked.map(|node| node.info.socket_addr()).collect();
-        self.streamed_messages.send(&mut self.cx, message, &targets);
-        if let Some(token) = options.token {
-            self.cx.emit(GossipEvent::BroadcastDone(token));
-        }
+            .broadcast(&mut self.cx, &self.members, queue, message, options);
         self.perform();
     }
 
-    /// Whether this node can broadcast another urgent message without dropping one that was never sent.
+    /// Whether the direct send queue has room for another message of this kind.
+    ///
+    /// The queue never drops a message, so callers must wait or fail while this is false.
     pub fn has_room(&self, queue: Queue) -> bool {
-        self.dissemination.has_room(&self.members, queue)
+        self.dissemination.has_room(&self.cx, &self.members, queue)
+    }
+
+    /// Whether every direct broadcast of this kind has been sent to all of its receivers.
+    pub fn is_flushed(&self, queue: Queue) -> bool {
+        self.dissemination.is_flushed(queue)
     }
 
     /// Checks whether a user message can be broadcast now.

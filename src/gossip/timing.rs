@@ -3,6 +3,7 @@
 //! Source: hashicorp/memberlist, `config.go` (`DefaultLANConfig`, `DefaultWANConfig`, `DefaultLocalConfig`) and
 //! `util.go` (`suspicionTimeout`, `retransmitLimit`, `pushPullScale`).
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::membership::table::NodeId;
@@ -16,6 +17,8 @@ const TIME_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 pub(crate) const MANY: usize = 64;
 /// Highest multiplier, and most nodes that a gossip round or an indirect probe goes to.
 const FACTOR_MAX: u32 = 1000;
+/// Valid values of [`Timing::broadcast_rate`].
+const BROADCAST_RATES: RangeInclusive<usize> = 1024..=1024 * 1024 * 1024;
 
 /// Intervals, timeouts and multipliers of the protocol. Take a profile and change what should differ.
 ///
@@ -34,6 +37,7 @@ const FACTOR_MAX: u32 = 1000;
 /// | `stream_timeout` | 10s | 30s | 1s | 30s | 10s |
 /// | `awareness_max` | 8 | 8 | 8 | 8 | 8 |
 /// | `reconnect_interval` | 30s | 60s | 30s | 300s | 30s |
+/// | `broadcast_rate` | 8388608 | 1048576 | 8388608 | 1048576 | 8388608 |
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(not(feature = "internals"), non_exhaustive)]
 pub struct Timing {
@@ -64,6 +68,9 @@ pub struct Timing {
     /// Longest time between two attempts of the whole cluster to reach a failed member or a seed. The attempts back off
     /// exponentially from `probe_interval` to this value.
     pub reconnect_interval: Duration,
+    /// Maximum rate at which this node sends its own events, queries and updates, in bytes per
+    /// second, summed over all receivers and including packet headers. At least 1,024.
+    pub broadcast_rate: usize,
 }
 
 impl Default for Timing {
@@ -88,6 +95,7 @@ impl Timing {
         stream_timeout: Duration::from_secs(10),
         awareness_max: 8,
         reconnect_interval: Duration::from_secs(30),
+        broadcast_rate: 8 * 1024 * 1024,
     };
 
     /// Profile for wide area networks.
@@ -101,6 +109,7 @@ impl Timing {
         push_pull_interval: Duration::from_secs(60),
         stream_timeout: Duration::from_secs(30),
         reconnect_interval: Duration::from_secs(60),
+        broadcast_rate: 1024 * 1024,
         ..Self::LAN
     };
 
@@ -168,6 +177,11 @@ impl Timing {
         check_within("timing.gossip_nodes", self.gossip_nodes, 1..=nodes_max)?;
         let indirect_checks = self.indirect_checks;
         check_within("timing.indirect_checks", indirect_checks, 0..=nodes_max)?;
+        check_within(
+            "timing.broadcast_rate",
+            self.broadcast_rate,
+            BROADCAST_RATES,
+        )?;
         if self.probe_timeout >= self.probe_interval {
             let reason = format!(
                 "{:?} must be shorter than the probe_interval of {:?}, to leave time for indirect probes",

@@ -16,7 +16,7 @@ use super::member_list::LEAVE_PROPAGATE_DELAY;
 use super::members::Members;
 use super::message::LeaveMessage;
 use crate::gossip::diagnostics::journal::Note;
-use crate::gossip::dissemination::queue::{BroadcastOptions, BroadcastToken};
+use crate::gossip::dissemination::{BroadcastOptions, BroadcastToken};
 use crate::gossip::{JoinFor, Queue};
 use crate::model::{ClusterError, JoinFailures, MemberStatus, OperationId, Outcome, Tags};
 use crate::util::timer_wheel::TimerKey;
@@ -278,7 +278,7 @@ impl Operations {
                 let options = BroadcastOptions {
                     key: Some(node.into()),
                     token: Some(token),
-                    urgent: true,
+                    direct: true,
                     ..BroadcastOptions::default()
                 };
                 cx.broadcast(Queue::Intents, &message, options);

@@ -7,12 +7,8 @@ use std::net::{TcpStream, UdpSocket};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use rand::SeedableRng;
-use rand::rngs::StdRng;
 use serfling::client::{QueryReply, StreamEvent, Subscription};
-use serfling::gossip::internals::{
-    Claim, Envelope, EnvelopeConfig, Message, Versions, encode_push_pull,
-};
+use serfling::gossip::internals::{Claim, Message, Versions, encode_push_pull};
 use serfling::model::QueryRequest;
 use serfling::serf::internals::{PushPullMessage, UserEventMessage};
 
@@ -349,42 +345,5 @@ fn a_recorded_state_makes_no_old_events_new() {
     match nodes[1].client.next(&events, Some(PATIENCE)).unwrap() {
         Some(StreamEvent::User(event)) => assert_eq!(event.name, "after"),
         other => give_up(&format!("{other:?}"), &mut nodes),
-    }
-}
-
-/// Announcements to many nodes have this mark, whatever agents the receivers are.
-#[test]
-fn the_mark_of_a_packet_that_went_to_all_disturbs_no_agent() {
-    for kind in [Reference, Serfling] {
-        let first = Node::start(Serfling, "n0", &[]);
-        let second = Node::joining(kind, "n1", &first, &[]);
-        let mut nodes = vec![first, second];
-        wait_for_agreement(&mut nodes, 2);
-        let events = nodes[1].stream("user");
-
-        let mut event = Vec::new();
-        UserEventMessage {
-            ltime: 3,
-            name: "deploy".into(),
-            ..UserEventMessage::default()
-        }
-        .encode(&mut event);
-        // memberlist handles nacks at once, so the mark comes before the event.
-        let messages = [Message::User(&event), Message::SENT_TO_ALL];
-        let messages = messages.map(|message| message.to_bytes());
-        let (socket, to) = (
-            UdpSocket::bind("127.0.0.1:0").unwrap(),
-            nodes[1].gossip_addr(),
-        );
-        let send = |packet: Vec<u8>| _ = socket.send_to(&packet, &to).unwrap();
-        let envelope = Envelope::new(EnvelopeConfig::default());
-        let rng = &mut StdRng::seed_from_u64(1);
-        envelope.seal_packets(&messages, 5, rng, send).unwrap();
-
-        let heard = user_events(&mut nodes[1], &events, 1);
-        assert_eq!(heard, [(("deploy".to_owned(), Vec::new()), 1)].into());
-        // Each complaint about a packet names its sender.
-        let (log, from) = (nodes[1].agent.log(), socket.local_addr().unwrap());
-        assert!(!log.contains(&format!("from={from}")), "{log}");
     }
 }

@@ -5,9 +5,24 @@ use std::sync::Arc;
 
 use zeroize::zeroize_bytes;
 
+use super::message::MessageType;
+
 /// An encoded message. There may be a key in it, so the last owner wipes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SharedMessage(Arc<[u8]>);
+
+impl SharedMessage {
+    /// Encodes a user message with a single allocation.
+    pub(crate) fn user(body: &[u8]) -> Self {
+        let kind = std::iter::once(MessageType::User as u8);
+        Self(kind.chain(body.iter().copied()).collect())
+    }
+
+    /// The body of a user message, or `None` for a message of any other type.
+    pub(crate) fn user_body(&self) -> Option<&[u8]> {
+        self.strip_prefix(&[MessageType::User as u8])
+    }
+}
 
 impl Drop for SharedMessage {
     fn drop(&mut self) {

@@ -1,11 +1,9 @@
-//! Members that others reach only through this node, as in the middle of a star.
+//! Detects that this node is the hub of a hub-and-spoke network, such as a VPN without routes
+//! between its sites.
 //!
-//! A node that gets no answer to a ping has a few others ping for it, and from then on those to which its packets arrive. In a star,
-//! only the one in the middle is such a node, so it pings each of the outer ones for others about once an interval. Where packets
-//! only get lost now and then, each node is asked by chance, which is far less often.
-//!
-//! News that an outer node sends reaches nobody but the one in the middle. So [dissemination](crate::gossip::dissemination) gives news to the
-//! dependents first, and often enough for all of them. What a dependent has missed before, it gets by a push/pull as soon as it is known.
+//! Spokes cannot probe each other directly, so they ask the hub for an indirect probe. The hub
+//! therefore relays a ping to each spoke about once per probe interval. Random packet loss causes
+//! relayed pings too, but far less often. A leaky bucket per member separates the two rates.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,69 +12,56 @@ use crate::gossip::context::Context;
 use crate::gossip::membership::state::Members;
 use crate::gossip::membership::table::NodeId;
 
-/// So many relayed pings more than chance explains show that a member depends on this node. If that is wrong of a few members, they
-/// only hear the news first.
+/// A member is a spoke once its bucket holds this many relayed pings.
 const PINGS: u32 = 3;
-/// A member is no dependent any more after so many times the time between two of them.
+/// Capacity of a bucket, in pings. It bounds how long a member remains a spoke.
 const PINGS_MAX: u32 = 12;
-/// By chance, a node relays pings to a member less often than once in so many probe intervals.
+/// Upper bound of the time in which one ping leaks from a bucket, in probe intervals.
 const INTERVALS: u32 = 3;
 
+/// A leaky bucket of the pings that were relayed to one member.
 #[derive(Debug)]
-struct Dependent {
-    /// Each relayed ping moves this on. It is in the future while there are more of them than chance explains.
-    until: Instant,
-    is_certain: bool,
+struct Relayed {
+    empty_at: Instant,
+    /// Set when the bucket reaches [`PINGS`], and kept until the bucket is empty.
+    is_spoke: bool,
 }
 
-/// The members to which this node has relayed pings lately.
+/// The members that other members reach only through this node.
 #[derive(Debug, Default)]
-pub(crate) struct Dependents {
-    members: BTreeMap<NodeId, Dependent>,
-    /// When the last one was found. Anybody can have this node relay pings, and it compares states with each that is found, so there is
-    /// one in a gossip interval.
-    found: Option<Instant>,
+pub(super) struct Spokes {
+    members: BTreeMap<NodeId, Relayed>,
 }
 
-impl Dependents {
-    /// Handles that a member has answered a ping that this node has relayed. Returns whether that shows for the first time that the
-    /// member depends on this node.
-    pub(crate) fn handle_relayed(&mut self, cx: &Context, members: &Members, id: NodeId) -> bool {
+impl Spokes {
+    /// Records that a member has answered a ping that this node relayed.
+    pub(super) fn handle_relayed(&mut self, cx: &Context, members: &Members, id: NodeId) {
         let now = cx.now;
-        self.members.retain(|_, dependent| dependent.until > now);
-        let apart = by_chance(cx, members);
-        let dependent = self.members.entry(id).or_insert(Dependent {
-            until: now,
-            is_certain: false,
+        self.members.retain(|_, relayed| relayed.empty_at > now);
+        let leak = leak_interval(cx, members);
+        let relayed = self.members.entry(id).or_insert(Relayed {
+            empty_at: now,
+            is_spoke: false,
         });
-        dependent.until = (dependent.until + apart).min(now + apart * PINGS_MAX);
-        let is_found = !dependent.is_certain
-            && dependent.until >= now + apart * (PINGS - 1)
-            && self
-                .found
-                .is_none_or(|last| last + cx.timing.gossip_interval <= now);
-        if is_found {
-            dependent.is_certain = true;
-            self.found = Some(now);
-        }
-        is_found
+        relayed.empty_at = (relayed.empty_at + leak).min(now + leak * PINGS_MAX);
+        relayed.is_spoke |= relayed.empty_at >= now + leak * (PINGS - 1);
     }
 
-    /// The members that depend on this node.
-    pub(crate) fn iter(&self, now: Instant) -> impl Iterator<Item = NodeId> {
-        let certain = move |dependent: &Dependent| dependent.is_certain && dependent.until > now;
-        let all = self.members.iter();
-        all.filter_map(move |(id, dependent)| certain(dependent).then_some(*id))
+    /// Whether this node has at least two spokes. A single one is more likely a lossy link.
+    pub(super) fn is_hub(&self, now: Instant) -> bool {
+        let is_spoke = |relayed: &&Relayed| relayed.is_spoke && relayed.empty_at > now;
+        self.members.values().filter(is_spoke).nth(1).is_some()
     }
 }
 
-/// The least time between two pings that this node relays to the same member by chance, with some reserve: each member is probed about
-/// once an interval, and a prober without an answer chooses some of all the others.
-fn by_chance(cx: &Context, members: &Members) -> Duration {
+/// The shortest interval between relayed pings to one member that packet loss explains, plus a
+/// margin. Each member is probed about once per probe interval, and a prober that gets no ack
+/// picks `indirect_checks` relays among all other members.
+fn leak_interval(cx: &Context, members: &Members) -> Duration {
     let interval = cx.timing.probe_interval;
     let others = u32::try_from(members.peers_active).unwrap_or(u32::MAX);
-    let helpers = u32::try_from(cx.timing.indirect_checks).unwrap_or(u32::MAX);
-    let all_lost = interval.saturating_mul(others.saturating_sub(1)) / helpers.max(1);
+    let relays = u32::try_from(cx.timing.indirect_checks).unwrap_or(u32::MAX);
+    let all_lost = interval.saturating_mul(others.saturating_sub(1)) / relays.max(1);
     (all_lost.saturating_mul(4) / 3).clamp(interval, interval * INTERVALS)
 }
 
@@ -88,8 +73,8 @@ mod tests {
     use crate::gossip::codec::message::{Claim, Versions};
     use crate::gossip::membership::state::Trust;
 
-    /// A node among so many others, and the first of them.
-    fn among(others: u16) -> (Context, Members, NodeId) {
+    /// A node with this many other members, whose ids start at 1.
+    fn among(others: u16) -> (Context, Members) {
         let (mut cx, mut members) = (Context::for_tests(), Members::for_tests());
         for number in 0..others {
             let [high, low] = number.to_be_bytes();
@@ -103,60 +88,46 @@ mod tests {
             };
             members.apply(cx.now, &mut cx.rng, &alive, Trust::Hearsay);
         }
-        let first = members.nodes.find("x0").unwrap();
-        (cx, members, first)
+        (cx, members)
     }
 
     #[test]
-    fn in_the_middle_of_a_star_the_outer_ones_depend_on_this_node() {
+    fn node_that_relays_to_two_members_in_every_interval_is_a_hub() {
         for others in [5, 7, 20] {
-            let (mut cx, members, id) = among(others);
-            let mut dependents = Dependents::default();
-            let mut intervals = 1;
-            while !dependents.handle_relayed(&cx, &members, id) {
-                assert_eq!(dependents.iter(cx.now).next(), None);
+            let (mut cx, members) = among(others);
+            let mut spokes = Spokes::default();
+            let mut intervals = 0;
+            while !spokes.is_hub(cx.now) {
                 cx.now += cx.timing.probe_interval;
+                spokes.handle_relayed(&cx, &members, 1);
+                spokes.handle_relayed(&cx, &members, 2);
                 intervals += 1;
+                assert!(intervals < 8, "{others} members");
             }
-            assert!((PINGS..8).contains(&intervals), "{others}: {intervals}");
-            assert_eq!(dependents.iter(cx.now).collect::<Vec<_>>(), [id]);
-            assert!(!dependents.handle_relayed(&cx, &members, id));
+            assert!(intervals >= PINGS, "{others} members");
             cx.now += cx.timing.probe_interval * INTERVALS * PINGS_MAX;
-            assert_eq!(dependents.iter(cx.now).next(), None);
+            assert!(!spokes.is_hub(cx.now));
         }
     }
 
+    /// With 10 % packet loss, 19 % of the probes need a relay.
     #[test]
-    fn pings_for_all_members_at_once_find_one() {
-        let (cx, members, _) = among(20);
-        let mut dependents = Dependents::default();
-        let mut found = 0;
-        for number in 0..20 {
-            let id = members.nodes.find(&format!("x{number}")).unwrap();
-            for _ in 0..10 {
-                found += u32::from(dependents.handle_relayed(&cx, &members, id));
-            }
-        }
-        assert_eq!((found, dependents.iter(cx.now).count()), (1, 1));
-    }
-
-    /// One packet of ten is lost, so one ping of five needs help.
-    #[test]
-    fn where_packets_get_lost_nobody_depends_on_this_node() {
-        for others in [7, 20, 999] {
-            let (mut cx, members, id) = among(others);
-            let mut dependents = Dependents::default();
-            let share = 0.19 * 3.0 / f64::from(others - 1);
-            let mut dependent = 0;
-            for _ in 0..100_000 {
+    fn packet_loss_rarely_makes_a_node_a_hub() {
+        const INTERVALS: usize = 20_000;
+        for others in [7, 20] {
+            let (mut cx, members) = among(others);
+            let mut spokes = Spokes::default();
+            let probability = 0.19 * 3.0 / f64::from(others - 1);
+            let mut as_hub = 0;
+            for _ in 0..INTERVALS {
                 cx.now += cx.timing.probe_interval;
-                if cx.rng.random::<f64>() < share {
-                    dependents.handle_relayed(&cx, &members, id);
+                let lost = (1..=others.into()).filter(|_| cx.rng.random_bool(probability));
+                for id in lost.collect::<Vec<_>>() {
+                    spokes.handle_relayed(&cx, &members, id);
                 }
-                dependent += dependents.iter(cx.now).count();
+                as_hub += usize::from(spokes.is_hub(cx.now));
             }
-            // No packets follow unless that is so of more members than a broadcast has transmissions.
-            assert!(dependent < 1000, "{others}: {dependent}");
+            assert!(as_hub < INTERVALS / 100, "{others} members: {as_hub}");
         }
     }
 }

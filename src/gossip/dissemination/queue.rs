@@ -1,579 +1,318 @@
-//! A transmit-limited queue of broadcasts: each is retransmitted a limited number of times, piggybacked on packets with
-//! room left.
+//! A transmit-limited queue of rumors, after hashicorp/memberlist's `queue.go`.
 //!
-//! The longest that fits goes first, then the newest. A broadcast replaces an older one with the same key. Source:
-//! hashicorp/memberlist, `queue.go`. The owner numbers the broadcasts of all its queues together, so that a packet can be put into
-//! the order in which they were queued.
+//! The longest rumor that fits goes first, then the newest. A rumor replaces an older one with the
+//! same key. Two things differ from memberlist:
 //!
-//! Three things differ from memberlist. It sends those with the fewest transmissions first, so in a burst, the same nodes
-//! may get the same packet each time, and others never. Here, a broadcast is in consecutive packets, which go to different
-//! nodes. The queue is bounded when a message is queued: another broadcast is dropped and counted. And urgent broadcasts
-//! go first, because a node that waits to leave must not wait for a flood of forwarded broadcasts. They are sent to all
-//! nodes at once, so among them, those with the fewest transmissions do go first, then the oldest: so a burst of events arrives in
-//! its order.
+//! - The queue is bounded on insertion: the rumor that would be sent last is dropped.
+//! - A rumor whose transmissions have begun stays in front until it is finished. memberlist sends
+//!   the least transmitted rumor first, so during a burst the same members can get the same packet
+//!   in every round while others never do.
 //!
-//! Invariant: `names` holds exactly the keys of the keyed broadcasts in `entries`.
+//! Invariant: `keys` holds exactly the keys of the keyed rumors in `entries`.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::Bound;
+use std::time::Instant;
 
-use crate::gossip::codec::packet::COMPOUND_ENTRY_BYTES;
+use super::broadcast::{Broadcast, BroadcastToken};
 use crate::gossip::codec::shared_message::SharedMessage;
 use crate::model::NodeName;
 use crate::name_map::NameMap;
 
-/// So many broadcasts are searched for a message: more events than fit into a packet.
-const SEARCHED_MAX: usize = 64;
-
-/// Identifies a broadcast whose end the caller waits for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct BroadcastToken(pub u64);
-
-/// Options of a broadcast.
-#[derive(Debug, Clone, Default)]
-#[non_exhaustive]
-pub struct BroadcastOptions {
-    /// The node name that the broadcast is about. It replaces a queued broadcast with the same key.
-    pub key: Option<NodeName>,
-    /// Returned when the broadcast has ended.
-    pub token: Option<BroadcastToken>,
-    /// Whether it goes ahead of all others.
-    pub urgent: bool,
-    /// Whether it only tells that another node has joined, which comparisons of states tell as well.
-    pub is_join: bool,
-    /// Transmissions that it is spared. It goes after broadcasts with fewer.
-    pub(crate) spared: u32,
-    /// Whether the node that it comes from says that it has sent it to all nodes.
-    pub(crate) is_sent_to_all: bool,
-}
-
-/// A broadcast that was taken for a packet.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Taken {
-    /// Its place among the broadcasts of all queues.
-    pub(crate) number: u64,
-    /// The encoded message.
-    pub(crate) message: SharedMessage,
-}
-
-impl Taken {
-    /// Bytes that it needs in a packet.
-    pub(crate) fn bytes(&self) -> usize {
-        self.message.len() + COMPOUND_ENTRY_BYTES
-    }
-}
-
-/// The queues of broadcasts: claims about nodes, and user messages in Serf's order of priority.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Queue {
-    /// Claims about nodes, which are gossip's own.
-    Membership = 0,
-    /// Join and leave intents.
-    Intents = 1,
-    /// Queries.
-    Queries = 2,
-    /// User events.
-    Events = 3,
-}
-
-impl Queue {
-    pub(crate) const ALL: [Self; 4] =
-        [Self::Membership, Self::Intents, Self::Queries, Self::Events];
-    pub(crate) const USERS: [Self; 3] = [Self::Intents, Self::Queries, Self::Events];
-}
-
-/// The broadcasts of a packet, by queue.
-#[derive(Debug, Default)]
-pub(crate) struct News(pub(crate) [Vec<Taken>; 4]);
-
-impl News {
-    /// The messages for a node that gets only those from a number on, which depends on the queue. The newest user message is first.
-    pub(crate) fn messages(&self, first: impl Fn(Queue) -> u64) -> Vec<SharedMessage> {
-        let [membership, ..] = &self.0;
-        let users = Queue::USERS.into_iter().flat_map(|queue| {
-            let first = first(queue);
-            let taken = self.0[queue as usize].iter();
-            taken.filter(move |taken| taken.number >= first)
-        });
-        let mut users: Vec<_> = users.collect();
-        users.sort_by_key(|taken| Reverse(taken.number));
-        let all = membership.iter().chain(users);
-        all.map(|taken| taken.message.clone()).collect()
-    }
-
-    /// The oldest event or query; nodes that have come before it get all.
-    pub(crate) fn oldest(&self) -> u64 {
-        let [.., queries, events] = &self.0;
-        let numbers = queries.iter().chain(events).map(|taken| taken.number);
-        numbers.min().unwrap_or(u64::MAX)
-    }
-}
-
 /// The sort key of the queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Key {
-    urgent: Reverse<bool>,
-    spared: u32,
-    /// The transmissions so far. They are negative if the broadcast is not urgent, so that it stays first until it ends.
-    transmits: i64,
-    /// The place in the order of urgent broadcasts, from 1; 0 for others.
-    turn: u64,
-    length: Reverse<usize>,
+struct Priority {
+    transmits: Reverse<usize>,
+    bytes: Reverse<usize>,
     number: Reverse<u64>,
 }
 
-#[derive(Debug)]
-struct Entry {
-    message: SharedMessage,
-    name: Option<NodeName>,
-    token: Option<BroadcastToken>,
-    is_sent_to_all: bool,
+/// Describes the packet for which rumors are taken.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Transmission {
+    pub(super) now: Instant,
+    /// The number of the first broadcast after the receiver joined.
+    pub(super) since: u64,
+    /// The retransmit limit, or `None` if this transmission does not count toward it.
+    pub(super) limit: Option<usize>,
 }
 
-/// A transmit-limited queue of broadcasts.
+/// A transmit-limited queue of rumors.
 #[derive(Debug, Default)]
-pub struct BroadcastQueue {
-    entries: BTreeMap<Key, Entry>,
-    names: NameMap<Key>,
-    /// Number of broadcasts that were dropped because the queue was full.
-    pub(crate) dropped: u64,
-    /// Broadcasts that have ended: retransmitted often enough, replaced or dropped. The owner takes them.
-    pub(crate) finished: Vec<BroadcastToken>,
+pub(super) struct RumorQueue {
+    entries: BTreeMap<Priority, Broadcast>,
+    keys: NameMap<Priority>,
+    finished: Vec<BroadcastToken>,
 }
 
-impl BroadcastQueue {
-    /// Number of broadcasts.
-    pub fn len(&self) -> usize {
+impl RumorQueue {
+    pub(super) fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether there are no broadcasts.
-    pub fn is_empty(&self) -> bool {
-        self.entries.is_empty()
+    pub(super) fn contains(&self, key: &NodeName) -> bool {
+        self.keys.get(key).is_some()
     }
 
-    /// Whether there is news of this name.
-    pub(crate) fn has(&self, name: &NodeName) -> bool {
-        self.names.get(name).is_some()
+    /// Returns the tokens of rumors that were fully transmitted, replaced, dropped or expired.
+    pub(super) fn drain_finished(&mut self) -> impl Iterator<Item = BroadcastToken> {
+        self.finished.drain(..)
     }
 
-    /// Whether an urgent broadcast, from number `first` on, was never sent.
-    pub fn is_pressing(&self, first: u64) -> bool {
-        let start = Key {
-            urgent: Reverse(true),
-            spared: 0,
-            transmits: 0,
-            turn: first + 1,
-            length: Reverse(usize::MAX),
-            number: Reverse(u64::MAX),
-        };
-        let next = self.entries.range(start..).next();
-        next.is_some_and(|(key, _)| key.urgent.0 && key.transmits == 0)
-    }
-
-    /// Whether another broadcast would take the place of an urgent one that was never sent.
-    pub fn is_full_of_news(&self, count_max: usize) -> bool {
-        let last = self.entries.last_key_value();
-        let is_news = |key: &Key| key.urgent.0 && key.transmits == 0;
-        self.entries.len() >= count_max && last.is_some_and(|(key, _)| is_news(key))
-    }
-
-    /// Notes that this message was sent to all nodes, if it is among the broadcasts that this node has sent least.
-    pub(crate) fn note_sent_to_all(&mut self, message: &[u8]) {
-        let mut least_sent = self.entries.values_mut().rev().take(SEARCHED_MAX);
-        if let Some(entry) = least_sent.find(|entry| *entry.message == *message) {
-            entry.is_sent_to_all = true;
-        }
-    }
-
-    /// Whether each broadcast was sent to all nodes, and all fit into this room, in bytes.
-    pub(crate) fn has_only_repairs(&self, room: usize) -> bool {
-        let mut bytes = 0;
-        self.entries.values().all(|entry| {
-            bytes += entry.message.len() + COMPOUND_ENTRY_BYTES;
-            entry.is_sent_to_all && bytes <= room
-        })
-    }
-
-    /// Takes the broadcast that is needed least: the last one. Of urgent ones that were sent equally often it is the oldest, as other
-    /// nodes refuse what is much older than the latest that they have heard.
-    fn take_least_needed(&mut self) -> Option<Entry> {
-        let last = self.entries.last_entry()?;
-        let key = *last.key();
-        if !key.urgent.0 || key.transmits == 0 {
-            return Some(last.remove());
-        }
-        let mut alike = self.entries.range(Key { turn: 0, ..key }..);
-        let oldest = *alike.next()?.0;
-        self.entries.remove(&oldest)
-    }
-
-    /// Queues a broadcast with the next number. If there are more than `count_max`, the
-    /// [least needed](Self::take_least_needed) is dropped.
-    pub fn push(
-        &mut self,
-        number: u64,
-        message: SharedMessage,
-        options: BroadcastOptions,
-        count_max: usize,
-    ) {
-        let old = options.key.as_ref().and_then(|name| self.names.get(name));
-        if let Some(old) = old.and_then(|key| self.entries.remove(key)) {
-            self.end(old);
-        }
-        while self.entries.len() >= count_max.max(1)
-            && let Some(dropped) = self.take_least_needed()
+    /// Queues a rumor that has been transmitted `transmits` times. Returns the number of rumors
+    /// that were dropped to stay within `capacity`.
+    pub(super) fn push(&mut self, rumor: Broadcast, transmits: usize, capacity: usize) -> u64 {
+        self.remove_superseded(&rumor);
+        let mut dropped = 0;
+        while self.entries.len() >= capacity
+            && let Some((_, last)) = self.entries.pop_last()
         {
-            self.end(dropped);
-            self.dropped += 1;
+            self.finish(last);
+            dropped += 1;
         }
-        let key = Key {
-            urgent: Reverse(options.urgent),
-            spared: options.spared,
-            transmits: 0,
-            turn: if options.urgent { number + 1 } else { 0 },
-            length: Reverse(message.len()),
-            number: Reverse(number),
-        };
-        let entry = Entry {
-            message,
-            name: options.key,
-            token: options.token,
-            is_sent_to_all: options.is_sent_to_all,
-        };
-        self.insert(key, entry);
+        self.insert(rumor, transmits);
+        dropped
     }
 
-    /// Takes messages for a packet to `receivers` nodes and counts one transmission per receiver. The packet has `room`
-    /// bytes left. Only broadcasts from number `first` on are taken. Those that reach `transmit_limit` end. Returns the bytes used.
-    pub fn take(
+    /// Finishes a rumor that needs no transmissions. It still replaces one with the same key.
+    pub(super) fn discard(&mut self, rumor: Broadcast) {
+        self.remove_superseded(&rumor);
+        self.finish(rumor);
+    }
+
+    /// Removes the rumors whose deadline has passed.
+    pub(super) fn expire(&mut self, now: Instant) {
+        let expired = self
+            .entries
+            .extract_if(.., |_, rumor| rumor.is_expired(now));
+        for (_, rumor) in expired.collect::<Vec<_>>() {
+            self.finish(rumor);
+        }
+    }
+
+    /// Appends the numbers and messages of the rumors that fit into `room` bytes to `taken`.
+    /// Returns the bytes used.
+    pub(super) fn take(
         &mut self,
+        transmission: Transmission,
         room: usize,
-        first: u64,
-        receivers: u32,
-        transmit_limit: u32,
-        messages: &mut Vec<Taken>,
+        taken: &mut Vec<(u64, SharedMessage)>,
     ) -> usize {
-        let (chosen, used) = self.choose(room, first);
-        for key in chosen {
-            let Some(entry) = self.entries.remove(&key) else {
+        let mut used = 0;
+        for priority in self.choose(transmission, room) {
+            let Some(rumor) = self.entries.remove(&priority) else {
                 continue;
             };
-            messages.push(Taken {
-                number: key.number.0,
-                message: entry.message.clone(),
-            });
-            let count = key.transmits.abs() + i64::from(receivers);
-            if receivers > 0 && count + i64::from(key.spared) >= i64::from(transmit_limit) {
-                self.end(entry);
-            } else {
-                let transmits = if key.urgent.0 { count } else { -count };
-                self.insert(Key { transmits, ..key }, entry);
+            used += rumor.bytes();
+            taken.push((rumor.number, rumor.message.clone()));
+            let transmits = priority.transmits.0;
+            match transmission.limit {
+                Some(limit) if transmits + 1 >= limit => self.finish(rumor),
+                Some(_) => self.insert(rumor, transmits + 1),
+                None => self.insert(rumor, transmits),
             }
         }
         used
     }
 
-    /// Chooses the next messages from number `first` on. Returns them and the bytes that they need.
-    fn choose(&self, room: usize, first: u64) -> (Vec<Key>, usize) {
-        let mut left = room;
-        let mut chosen: Vec<Key> = Vec::new();
-        let mut after = Bound::Unbounded;
-        while let Some(free) = left.checked_sub(COMPOUND_ENTRY_BYTES)
-            && free > 0
-        {
-            let Some((&key, _)) = self.entries.range((after, Bound::Unbounded)).next() else {
-                break;
-            };
-            let length = key.length.0;
-            if key.number.0 < first {
-                after = Bound::Excluded(key);
-            } else if length <= free {
-                left -= COMPOUND_ENTRY_BYTES + length;
-                chosen.push(key);
-                after = Bound::Excluded(key);
-            } else if key.urgent.0 {
-                // Newer ones don't overtake it.
-                after = Bound::Excluded(Key {
-                    turn: u64::MAX,
-                    ..key
-                });
-            } else {
-                // Among those with the same number of transmissions, the ones that fit come after this key.
-                after = Bound::Included(Key {
-                    length: Reverse(free),
+    fn choose(&self, transmission: Transmission, mut room: usize) -> Vec<Priority> {
+        let mut chosen = Vec::new();
+        let mut start = Bound::Unbounded;
+        while let Some((&priority, rumor)) = self.entries.range((start, Bound::Unbounded)).next() {
+            if rumor.bytes() > room {
+                // Skip to the first rumor with as many transmissions that is short enough.
+                start = Bound::Included(Priority {
+                    bytes: Reverse(room),
                     number: Reverse(u64::MAX),
-                    ..key
+                    ..priority
                 });
+                continue;
             }
+            if rumor.is_for(transmission.now, transmission.since) {
+                room -= rumor.bytes();
+                chosen.push(priority);
+            }
+            start = Bound::Excluded(priority);
         }
-        (chosen, room - left)
+        chosen
     }
 
-    fn insert(&mut self, key: Key, entry: Entry) {
-        if let Some(name) = &entry.name {
-            self.names.insert(name, key);
+    fn insert(&mut self, rumor: Broadcast, transmits: usize) {
+        let priority = Priority {
+            transmits: Reverse(transmits),
+            bytes: Reverse(rumor.bytes()),
+            number: Reverse(rumor.number),
+        };
+        if let Some(key) = &rumor.key {
+            self.keys.insert(key, priority);
         }
-        self.entries.insert(key, entry);
+        self.entries.insert(priority, rumor);
     }
 
-    /// Accounts for a broadcast that was removed.
-    fn end(&mut self, entry: Entry) {
-        if let Some(name) = entry.name {
-            self.names.remove(&name);
+    fn remove_superseded(&mut self, by: &Broadcast) {
+        let old = by.key.as_ref().and_then(|key| self.keys.get(key));
+        if let Some(old) = old.and_then(|priority| self.entries.remove(priority)) {
+            self.finish(old);
         }
-        self.finished.extend(entry.token);
+    }
+
+    fn finish(&mut self, rumor: Broadcast) {
+        if let Some(key) = rumor.key {
+            self.keys.remove(&key);
+        }
+        self.finished.extend(rumor.token);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
+    use std::time::Duration;
 
-    use std::sync::atomic::{AtomicU64, Ordering};
+    use proptest::prelude::*;
 
     use super::*;
 
-    impl BroadcastQueue {
-        /// Queues a broadcast after all earlier ones.
-        fn add(&mut self, message: SharedMessage, options: BroadcastOptions, count_max: usize) {
-            static NEXT: AtomicU64 = AtomicU64::new(0);
-            let number = NEXT.fetch_add(1, Ordering::Relaxed);
-            self.push(number, message, options, count_max);
+    const NONE: [&str; 0] = [];
+
+    fn queue_of(messages: &[&str]) -> RumorQueue {
+        let mut queue = RumorQueue::default();
+        for (number, message) in (0..).zip(messages) {
+            queue.push(Broadcast::for_tests(number, message.as_bytes()), 0, 100);
+        }
+        queue
+    }
+
+    fn keyed(number: u64, message: &str) -> Broadcast {
+        Broadcast {
+            key: Some("node".into()),
+            token: Some(BroadcastToken(number)),
+            ..Broadcast::for_tests(number, message.as_bytes())
         }
     }
 
-    fn message(text: &str) -> SharedMessage {
-        text.as_bytes().into()
-    }
-
-    fn about(name: Option<&str>, token: Option<u64>) -> BroadcastOptions {
-        BroadcastOptions {
-            key: name.map(Into::into),
-            token: token.map(BroadcastToken),
-            ..BroadcastOptions::default()
+    fn counted(limit: usize) -> Transmission {
+        Transmission {
+            now: Instant::now(),
+            since: 0,
+            limit: Some(limit),
         }
     }
 
-    fn taken(queue: &mut BroadcastQueue, room: usize, limit: u32) -> Vec<String> {
-        let mut messages = Vec::new();
-        queue.take(room, 0, 1, limit, &mut messages);
-        messages
-            .iter()
-            .map(|taken| String::from_utf8_lossy(&taken.message).into_owned())
-            .collect()
+    fn take(queue: &mut RumorQueue, room: usize, transmission: Transmission) -> Vec<String> {
+        let mut taken = Vec::new();
+        queue.take(transmission, room, &mut taken);
+        let text = |(_, message): &(u64, SharedMessage)| String::from_utf8_lossy(message).into();
+        taken.iter().map(text).collect()
+    }
+
+    fn finished(queue: &mut RumorQueue) -> Vec<u64> {
+        queue.drain_finished().map(|token| token.0).collect()
     }
 
     #[test]
-    fn what_was_begun_goes_first_then_the_longest_then_the_newest() {
-        let mut queue = BroadcastQueue::default();
-        for text in ["old", "long one", "new"] {
-            queue.add(message(text), BroadcastOptions::default(), 100);
-        }
-        assert_eq!(taken(&mut queue, 15, 3), ["long one", "new"]);
-        queue.add(message("the longest"), BroadcastOptions::default(), 100);
-        assert_eq!(taken(&mut queue, 15, 3), ["long one", "new"]);
-        assert_eq!(taken(&mut queue, 5, 3), ["new"]);
-        assert_eq!(taken(&mut queue, 15, 3), ["long one", "old"]);
-        assert_eq!(taken(&mut queue, 4, 3), Vec::<String>::new());
+    fn started_rumors_go_first_then_the_longest_then_the_newest() {
+        let mut queue = queue_of(&["old", "long one", "new"]);
+        assert_eq!(take(&mut queue, 15, counted(3)), ["long one", "new"]);
+        queue.push(Broadcast::for_tests(3, b"the longest"), 0, 100);
+        assert_eq!(take(&mut queue, 15, counted(3)), ["long one", "new"]);
+        assert_eq!(take(&mut queue, 5, counted(3)), ["new"]);
+        assert_eq!(take(&mut queue, 15, counted(3)), ["long one", "old"]);
+        assert_eq!(take(&mut queue, 4, counted(3)), NONE);
     }
 
     #[test]
-    fn what_is_new_does_not_wait_for_what_all_have_been_sent() {
-        let mut queue = BroadcastQueue::default();
-        for text in ["first", "other"] {
-            let urgent = true;
-            queue.add(
-                message(text),
-                BroadcastOptions {
-                    urgent,
-                    ..BroadcastOptions::default()
-                },
-                100,
-            );
-            assert!(queue.is_pressing(0));
-            assert_eq!(taken(&mut queue, 7, 3), [text]);
-            assert!(!queue.is_pressing(0));
-        }
+    fn rumor_finishes_at_the_retransmit_limit_including_earlier_transmissions() {
+        let mut queue = RumorQueue::default();
+        queue.push(keyed(7, "x"), 1, 100);
+        assert_eq!(take(&mut queue, 1000, counted(3)), ["x"]);
+        assert!(finished(&mut queue).is_empty());
+        assert_eq!(take(&mut queue, 1000, counted(3)), ["x"]);
+        assert_eq!(finished(&mut queue), [7]);
+        assert!(queue.len() == 0 && queue.keys.is_empty());
     }
 
     #[test]
-    fn each_message_of_a_burst_is_in_consecutive_packets() {
-        let mut queue = BroadcastQueue::default();
-        for number in 10..50 {
-            queue.add(
-                message(&number.to_string()),
-                BroadcastOptions::default(),
-                100,
-            );
-        }
-        // Consecutive packets go to different nodes.
-        let mut packets = BTreeMap::<_, Vec<_>>::new();
-        for packet in 0.. {
-            let messages = taken(&mut queue, 10 * 4, 4);
-            if messages.is_empty() {
-                break;
-            }
-            for message in messages {
-                packets.entry(message).or_default().push(packet);
-            }
-        }
-        assert_eq!(packets.len(), 40);
-        let in_a_row = |packets: &Vec<i32>| packets.len() == 4 && packets[3] - packets[0] == 3;
-        assert!(packets.values().all(in_a_row), "{packets:?}");
+    fn rumor_replaces_an_older_one_with_the_same_key() {
+        let mut queue = RumorQueue::default();
+        queue.push(keyed(1, "alive"), 0, 100);
+        queue.push(keyed(2, "suspect"), 0, 100);
+        assert_eq!(finished(&mut queue), [1]);
+        assert_eq!(take(&mut queue, 1000, counted(9)), ["suspect"]);
+        queue.discard(keyed(3, "dead"));
+        assert_eq!(finished(&mut queue), [2, 3]);
+        assert_eq!(queue.len(), 0);
     }
 
     #[test]
-    fn a_message_ends_after_its_transmits_and_is_in_no_packet_twice() {
-        let mut queue = BroadcastQueue::default();
-        queue.add(message("x"), about(None, Some(7)), 100);
-        assert_eq!(taken(&mut queue, 1000, 3), ["x"]);
-        assert_eq!(taken(&mut queue, 1000, 3), ["x"]);
-        assert_eq!(queue.finished, []);
-        assert_eq!(taken(&mut queue, 1000, 3), ["x"]);
-        assert_eq!(queue.finished, [BroadcastToken(7)]);
-        assert!(queue.is_empty() && queue.names.is_empty());
-    }
-
-    #[test]
-    fn news_of_a_name_replaces_what_was_said_of_it() {
-        let mut queue = BroadcastQueue::default();
-        queue.add(message("alive"), about(Some("node"), Some(1)), 100);
-        taken(&mut queue, 1000, 9);
-        queue.add(message("dead"), about(Some("node"), None), 100);
-        assert_eq!(queue.finished, [BroadcastToken(1)]);
-        assert_eq!(taken(&mut queue, 1000, 9), ["dead"]);
-        assert_eq!(queue.len(), 1);
-    }
-
-    #[test]
-    fn a_look_counts_for_nothing() {
-        let mut queue = BroadcastQueue::default();
-        for text in ["a", "b", "long"] {
-            queue.add(message(text), BroadcastOptions::default(), 100);
-        }
-        let mut seen = Vec::new();
-        for _ in 0..3 {
-            seen.clear();
-            assert_eq!(queue.take(9, 0, 0, 9, &mut seen), 9);
-        }
-        let seen = seen.into_iter().map(|taken| taken.message);
-        assert_eq!(Vec::from_iter(seen), [message("long"), message("b")]);
-        assert_eq!(taken(&mut queue, 9, 1), ["long", "b"]);
-        assert_eq!(taken(&mut queue, 9, 1), ["a"]);
-    }
-
-    #[test]
-    fn urgent_broadcasts_keep_their_order() {
-        let mut queue = BroadcastQueue::default();
-        for text in ["1", "the 2nd", "3", "4", "5"] {
-            let options = BroadcastOptions {
-                urgent: true,
-                ..BroadcastOptions::default()
-            };
-            queue.add(message(text), options, 100);
-        }
-        assert_eq!(taken(&mut queue, 9, 2), ["1"]);
-        assert_eq!(taken(&mut queue, 15, 2), ["the 2nd", "3", "4"]);
-        assert_eq!(taken(&mut queue, 4, 2), ["5"]);
-    }
-
-    #[test]
-    fn only_later_ones_are_taken_for_a_newcomer() {
-        let mut queue = BroadcastQueue::default();
-        for number in 0..6 {
-            let text = number.to_string();
-            let urgent = number % 2 == 0;
-            let options = BroadcastOptions {
-                urgent,
-                ..BroadcastOptions::default()
-            };
-            queue.push(number, message(&text), options, 100);
-        }
-        let mut seen = Vec::new();
-        queue.take(1000, 3, 1, 9, &mut seen);
-        let numbers: Vec<_> = seen.iter().map(|taken| taken.number).collect();
-        assert_eq!(numbers, [4, 5, 3]);
-    }
-
-    #[test]
-    fn urgent_broadcasts_go_first() {
-        let mut queue = BroadcastQueue::default();
-        queue.add(message("a long one"), BroadcastOptions::default(), 100);
-        let options = BroadcastOptions {
-            urgent: true,
-            ..BroadcastOptions::default()
+    fn uncounted_transmission_leaves_the_queue_unchanged() {
+        let mut queue = queue_of(&["a", "b", "long"]);
+        let uncounted = Transmission {
+            limit: None,
+            ..counted(1)
         };
-        queue.add(message("now"), options, 100);
-        assert_eq!(taken(&mut queue, 12, 2), ["now"]);
-        assert_eq!(taken(&mut queue, 1000, 2), ["now", "a long one"]);
-        assert_eq!(taken(&mut queue, 1000, 2), ["a long one"]);
-        assert!(queue.is_empty());
+        for transmission in [uncounted, uncounted, counted(1)] {
+            assert_eq!(take(&mut queue, 9, transmission), ["long", "b"]);
+        }
+        assert_eq!(take(&mut queue, 9, counted(1)), ["a"]);
     }
 
     #[test]
-    fn transmissions_count_for_each_receiver() {
-        let mut queue = BroadcastQueue::default();
-        let options = BroadcastOptions {
-            urgent: true,
-            ..BroadcastOptions::default()
+    fn newcomer_gets_only_later_events() {
+        let mut queue = queue_of(&["0", "1", "2", "3"]);
+        let newcomer = Transmission {
+            since: 2,
+            ..counted(9)
         };
-        queue.add(message("x"), options, 100);
-        let mut messages = Vec::new();
-        for (receivers, left) in [(3, 1), (1, 0)] {
-            assert_eq!(queue.is_pressing(0), messages.is_empty());
-            queue.take(100, 0, receivers, 4, &mut messages);
-            assert_eq!(queue.len(), left);
-        }
+        assert_eq!(take(&mut queue, 1000, newcomer), ["3", "2"]);
     }
 
     #[test]
-    fn a_full_queue_drops_what_would_be_sent_last() {
-        let mut queue = BroadcastQueue::default();
-        queue.add(message("sent"), BroadcastOptions::default(), 2);
-        taken(&mut queue, 1000, 9);
-        queue.add(message("a"), BroadcastOptions::default(), 2);
-        queue.add(message("b"), BroadcastOptions::default(), 2);
-        assert_eq!(queue.dropped, 1);
-        assert_eq!(taken(&mut queue, 1000, 9), ["sent", "b"]);
+    fn expired_rumor_is_not_sent_and_is_removed() {
+        let mut queue = RumorQueue::default();
+        let mut transmission = counted(9);
+        let rumor = Broadcast {
+            deadline: Some(transmission.now),
+            ..keyed(1, "query")
+        };
+        queue.push(rumor, 0, 100);
+        assert_eq!(take(&mut queue, 1000, transmission), ["query"]);
+        transmission.now += Duration::from_millis(1);
+        assert_eq!(take(&mut queue, 1000, transmission), NONE);
+        queue.expire(transmission.now);
+        assert_eq!((queue.len(), finished(&mut queue)), (0, vec![1]));
     }
 
     #[test]
-    fn of_urgent_ones_that_were_sent_the_oldest_is_dropped_first() {
-        let mut queue = BroadcastQueue::default();
-        for text in ["1", "2", "3", "4"] {
-            let options = BroadcastOptions {
-                urgent: true,
-                ..BroadcastOptions::default()
-            };
-            queue.add(message(text), options, 3);
-            assert_eq!(taken(&mut queue, 4, 9), [text]);
-        }
-        assert_eq!(taken(&mut queue, 1000, 9), ["2", "3", "4"]);
+    fn full_queue_drops_the_rumor_that_would_be_sent_last() {
+        let mut queue = queue_of(&["sent"]);
+        take(&mut queue, 1000, counted(9));
+        assert_eq!(queue.push(Broadcast::for_tests(1, b"a"), 0, 2), 0);
+        assert_eq!(queue.push(Broadcast::for_tests(2, b"b"), 0, 2), 1);
+        assert_eq!(take(&mut queue, 1000, counted(9)), ["sent", "b"]);
     }
 
     proptest! {
         #[test]
-        fn packets_are_never_overfull_and_everything_is_sent_often_enough(
+        fn packets_fit_and_every_rumor_reaches_the_retransmit_limit(
             lengths in proptest::collection::vec(1usize..300, 1..60),
             room in 310usize..1400,
-            limit in 1u32..6,
+            limit in 1usize..6,
         ) {
-            let mut queue = BroadcastQueue::default();
-            for length in &lengths {
-                let urgent = length % 7 == 0;
-                queue.add(vec![0; *length][..].into(), BroadcastOptions { urgent, ..BroadcastOptions::default() }, 1000);
+            let mut queue = RumorQueue::default();
+            for (number, length) in (0..).zip(&lengths) {
+                queue.push(Broadcast::for_tests(number, &vec![0; *length]), 0, 1000);
             }
             let mut sent = 0;
-            while !queue.is_empty() {
-                let mut messages = Vec::new();
-                let used = queue.take(room, 0, 1, limit, &mut messages);
-                prop_assert!(used <= room && !messages.is_empty());
-                prop_assert_eq!(used, messages.iter().map(|taken| taken.message.len() + 2).sum::<usize>());
-                sent += messages.len();
+            while queue.len() > 0 {
+                let mut taken = Vec::new();
+                let used = queue.take(counted(limit), room, &mut taken);
+                prop_assert!(used <= room && !taken.is_empty());
+                let bytes = taken.iter().map(|(_, message)| message.len() + 2);
+                prop_assert_eq!(used, bytes.sum::<usize>());
+                sent += taken.len();
             }
-            prop_assert_eq!(sent, lengths.len() * limit as usize);
+            prop_assert_eq!(sent, lengths.len() * limit);
         }
     }
 }

@@ -40,15 +40,6 @@ pub(crate) struct Receiver {
     pub(crate) protocol_max: u8,
 }
 
-/// How often a node was [greeted](crate::gossip::dissemination::greetings).
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Greeted {
-    /// Periods in which it got something.
-    pub(crate) periods: u8,
-    /// The number of the latest one.
-    pub(crate) latest: u8,
-}
-
 /// Which program a member runs, and therefore whether it understands [extension records](crate::gossip::codec::extension).
 ///
 /// Only a message that the member wrote itself is evidence: a ping, a direct ack, or the header of its push/pull. The latest
@@ -85,9 +76,8 @@ pub(crate) struct Node {
     implementation: Implementation,
     /// Whether it has ever answered this node, or is this node.
     pub(crate) answered: bool,
-    /// What it was sent before it ever answered.
-    pub(crate) greeted: Greeted,
-    /// The number of the first [broadcast](crate::gossip::dissemination) after it came or returned.
+    /// The number of the first [broadcast](crate::gossip::dissemination) after the node joined or
+    /// returned. The node is not sent earlier events and queries.
     pub(crate) since: u64,
     /// Whether it has come back from a failure by the word of others, and has not answered since.
     pub(crate) is_back: bool,
@@ -105,7 +95,6 @@ impl Node {
             state: NodeState::Alive,
             implementation: Implementation::Unknown,
             answered: false,
-            greeted: Greeted::default(),
             since: 0,
             is_back: false,
             long_addr: false,
@@ -286,7 +275,6 @@ impl NodeTable {
             return;
         };
         node.answered = answered;
-        node.greeted = Greeted::default();
         let bytes = node.bytes();
         if answered {
             self.unverified -= 1;

@@ -14,9 +14,8 @@ use log::{debug, info, warn};
 use crate::gossip::action::{Exchange, Peek};
 use crate::gossip::anti_entropy::merge::{Merge, Merged, Step, Stop};
 use crate::gossip::codec::message::{Claim, Message, NodeState};
-use crate::gossip::codec::packet::COMPOUND_ENTRY_BYTES;
 use crate::gossip::diagnostics::journal::{Note, Tcp};
-use crate::gossip::dissemination::queue::{BroadcastOptions, BroadcastToken, Queue};
+use crate::gossip::dissemination::{BroadcastOptions, BroadcastToken, Queue};
 use crate::gossip::membership::state::{Change, Trust};
 use crate::gossip::membership::table::{LOCAL, Node, NodeId};
 use crate::gossip::timing::Timer;
@@ -93,17 +92,13 @@ impl Gossip {
                     self.cx.note(&self.members, &claim.node, Note::Refuted);
                 }
                 if returned && let Some(node) = self.members.nodes.get_mut(id) {
-                    node.since = self.dissemination.handle_newcomer(&self.cx);
+                    node.since = self.dissemination.next_number();
                 }
                 if let Some(from) = moved_from {
                     self.note_moved(&claim.node, id, from);
                 }
                 if rebroadcasts {
-                    let options = BroadcastOptions {
-                        is_join: returned,
-                        ..BroadcastOptions::default()
-                    };
-                    self.broadcast_alive(id, options);
+                    self.broadcast_alive(id, BroadcastOptions::default());
                 }
                 if returned {
                     self.emit_node(id, GossipEvent::Alive);
@@ -192,9 +187,7 @@ impl Gossip {
         }
         self.probes.arm(&mut self.cx);
         self.push_pulls.handle_news(&mut self.cx, &self.members);
-        let sparingly = self.push_pulls.is_catching_up();
-        self.dissemination
-            .plan(&mut self.cx, &self.members, sparingly);
+        self.dissemination.resume(&mut self.cx, &self.members);
     }
 
     /// Removes unverified nodes while there are too many. Most of them are invented, so it is random which ones go.
@@ -251,7 +244,7 @@ impl Gossip {
         if claim.state != NodeState::Alive
             && *claim.node == *members.name
             && !members.left
-            && !self.dissemination.is_telling_of(&members.name)
+            && !self.dissemination.has_update(&members.name)
         {
             self.broadcast_alive(LOCAL, BroadcastOptions::default());
         }
@@ -401,6 +394,7 @@ impl Gossip {
         let changed = self.members.set_meta(meta);
         let options = BroadcastOptions {
             token: Some(token),
+            direct: true,
             ..BroadcastOptions::default()
         };
         self.broadcast_alive(LOCAL, options);
@@ -481,10 +475,9 @@ impl Gossip {
     fn broadcast_leave(&mut self, incarnation: u32, token: Option<BroadcastToken>) {
         let me = &self.members.name;
         let leave = Message::Claim(Claim::dead(me, incarnation, me)).to_bytes();
-        // The caller waits for this broadcast, so it goes ahead of a flood of forwarded ones.
         let options = BroadcastOptions {
             token,
-            urgent: true,
+            direct: true,
             ..BroadcastOptions::default()
         };
         self.queue_membership(LOCAL, leave, options);
@@ -512,20 +505,10 @@ impl Gossip {
         let Some(node) = node else {
             return;
         };
-        if message.len() + COMPOUND_ENTRY_BYTES > self.cx.envelope.packet_room() {
-            // A name of hundreds of bytes: its packets are fragmented, and push/pulls help out.
-            let count = self.cx.timing.gossip_nodes;
-            let some = self.members.pick_active(&mut self.cx.rng, count);
-            let done = options.token.map(GossipEvent::BroadcastDone);
-            done.into_iter().for_each(|done| self.cx.emit(done));
-            return self.send_to_all(&some, &[message]);
-        }
         options.key = Some(node.info.name.clone());
-        let cx = &mut self.cx;
-        let sparingly = self.push_pulls.is_catching_up();
-        let queue = Queue::Membership;
+        let (queue, message) = (Queue::Membership, message.as_slice().into());
         self.dissemination
-            .queue(cx, &self.members, queue, &message, options, sparingly);
+            .broadcast(&mut self.cx, &self.members, queue, message, options);
     }
 
     fn emit_node(&mut self, id: NodeId, event: impl FnOnce(Arc<NodeInfo>) -> GossipEvent) {

@@ -1,7 +1,7 @@
 //! Tests of a gossip node: packets, stream events and time go in; packets, streams and events come out.
 
 mod admission;
-mod announcements;
+mod direct_send;
 mod exchanges;
 mod implementations;
 mod incarnations;
@@ -23,7 +23,7 @@ use rand::{CryptoRng, SeedableRng};
 use crate::gossip::codec::envelope::{Envelope, EnvelopeConfig};
 use crate::gossip::codec::message::{Ack, Claim, Message, Ping, Versions};
 use crate::gossip::codec::packet::PacketScratch;
-use crate::gossip::dissemination::queue::BroadcastOptions;
+use crate::gossip::dissemination::BroadcastOptions;
 use crate::gossip::membership::table::NodeTable;
 use crate::gossip::timing::Timing;
 use crate::gossip::*;
@@ -115,10 +115,10 @@ impl Scene {
         self.gossip.broadcast(self.now, queue, message, options);
     }
 
-    /// Broadcasts a user event of this node.
-    fn announce(&mut self, message: &[u8]) {
+    /// Broadcasts a user event that originates at this node.
+    fn send_direct(&mut self, message: &[u8]) {
         let options = BroadcastOptions {
-            urgent: true,
+            direct: true,
             ..BroadcastOptions::default()
         };
         self.gossip

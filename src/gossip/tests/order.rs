@@ -22,52 +22,30 @@ fn handled(scene: &mut Scene, by: u8) -> Vec<String> {
 }
 
 #[test]
-fn an_announcement_repeats_the_latest_ones_for_nodes_that_handle_it_first() {
+fn queued_messages_share_a_packet_in_the_order_that_memberlist_handles() {
     let mut scene = Scene::quietly_among(3);
     scene.wait(Duration::from_secs(3));
     handled(&mut scene, 2);
-    let mut heard = Vec::new();
     for text in [b"1", b"2", b"3"] {
-        scene.announce(text);
-        scene.wait(Duration::from_millis(10));
-        heard.extend(handled(&mut scene, 2));
+        scene.send_direct(text);
     }
-    assert_eq!(heard, ["1", "1 2", "1 2 3"]);
-    // By now, even a busy node has handled them.
-    scene.wait(Duration::from_secs(3));
-    scene.announce(b"4");
     scene.wait(Duration::ZERO);
-    assert_eq!(handled(&mut scene, 2).last().unwrap(), "4");
+    assert_eq!(handled(&mut scene, 2), ["1 2 3"]);
 }
 
 #[test]
-fn a_newcomer_gets_only_what_came_after_it_until_it_can_tell_what_is_old() {
-    let mut scene = Scene::quietly_among(0);
-    scene.announce(b"old");
-    scene.broadcast(Queue::Queries, b"question");
-    scene.wait(Duration::from_secs(10));
-    scene.hear(&Message::Claim(alive("n2", 2, 1)));
-    scene.announce(b"new");
-    let packets = |scene: &mut Scene| {
-        let packets = handled(scene, 2);
-        packets.into_iter().filter(|packet| !packet.is_empty())
-    };
-    scene.wait(Duration::from_millis(900));
-    let heard: Vec<_> = packets(&mut scene).collect();
-    assert!(
-        !heard.is_empty() && heard.iter().all(|packet| packet == "new"),
-        "{heard:?}"
-    );
-    scene.wait(Duration::from_secs(3));
-    let heard: Vec<_> = packets(&mut scene).collect();
-    assert!(
-        heard.iter().any(|packet| packet.starts_with("old")),
-        "{heard:?}"
-    );
-    assert!(
-        heard.iter().all(|packet| !packet.contains("question")),
-        "{heard:?}"
-    );
+fn newcomer_is_not_sent_events_or_queries_from_before_it_joined() {
+    let mut scene = Scene::quietly_among(1);
+    scene.send_direct(b"own");
+    scene.broadcast(Queue::Events, b"forwarded");
+    scene.broadcast(Queue::Queries, b"query");
+    scene.hear(&Message::Claim(alive("n3", 3, 1)));
+    scene.send_direct(b"new");
+    scene.wait(Duration::from_secs(20));
+    let mut heard = handled(&mut scene, 3);
+    heard.retain(|packet| !packet.is_empty());
+    heard.dedup();
+    assert_eq!(heard, ["new"]);
 }
 
 #[test]

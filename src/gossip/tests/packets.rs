@@ -151,18 +151,19 @@ fn every_reason_to_refuse_a_packet_is_counted() {
 
 #[test]
 fn large_broadcasts_go_over_streams_to_all_or_are_forwarded_to_a_few() {
-    for (urgent, receivers) in [(true, 5), (false, 3)] {
+    for (direct, receivers) in [(true, 5), (false, 3)] {
         let mut scene = Scene::quietly_among(5);
         scene.wait(Duration::from_secs(5));
         scene.commands();
         let (token, now) = (BroadcastToken(4), scene.now);
         let options = BroadcastOptions {
             token: Some(token),
-            urgent,
+            direct,
             ..BroadcastOptions::default()
         };
         let large = &[7; 5000];
         scene.gossip.broadcast(now, Queue::Events, large, options);
+        scene.wait(Duration::ZERO);
         let commands = scene.commands();
         let connects = |command: &NetworkCommand| matches!(command, NetworkCommand::Connect { .. });
         assert!(commands.iter().all(connects), "{commands:?}");
@@ -184,13 +185,14 @@ fn opened(scene: &mut Scene) -> Vec<(StreamId, SocketAddr)> {
 fn a_large_broadcast_reaches_all_a_few_at_a_time() {
     let mut scene = Scene::quietly_among(100);
     let options = BroadcastOptions {
-        urgent: true,
+        direct: true,
         ..BroadcastOptions::default()
     };
     let (now, large) = (scene.now, &[7; 5000]);
     scene.gossip.broadcast(now, Queue::Events, large, options);
     let mut told = BTreeSet::new();
     while told.len() < 100 {
+        scene.wait(Duration::from_millis(20));
         let opened = opened(&mut scene);
         assert!((1..=32).contains(&opened.len()), "{told:?}");
         for (stream, to) in opened {

@@ -328,9 +328,9 @@ fn a_node_has_moved_if_it_does_not_answer_at_its_old_address_for_a_while() {
 fn a_node_alone_sleeps() {
     let mut scene = Scene::new();
     assert_eq!(scene.gossip.poll_timeout(), None);
-    scene.broadcast(Queue::Events, b"x");
+    scene.broadcast(Queue::Intents, b"x");
     assert_eq!(scene.gossip.poll_timeout(), None);
-    // With another node it resumes, and queued broadcasts are sent once that one can tell what is old.
+    // Queued broadcasts are sent as soon as there is another member.
     scene.hear(&Message::Claim(alive("n2", 2, 1)));
     scene.wait(Duration::from_secs(3));
     assert!(

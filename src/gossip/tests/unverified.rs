@@ -1,7 +1,5 @@
 //! Tests of unverified nodes: invented nodes take bounded memory, for a limited time.
 
-use std::collections::BTreeSet;
-
 use super::*;
 use crate::gossip::codec::message::Ack;
 
@@ -190,47 +188,6 @@ fn news_reach_those_who_live_as_often_as_if_nobody_were_invented() {
     }
 }
 
-/// A new node has heard from few of the others, but its news can't wait until it has.
-#[test]
-fn news_is_sent_to_all_at_once_and_to_invented_nodes_three_times() {
-    let mut scene = limited(16_384, 1 << 30);
-    invent(&mut scene, 0..600, short);
-    let lives = |to| to == addr(2) || (0..300).any(|number| to == place(number));
-    let (mut receivers, mut pinged) = (Vec::new(), Vec::new());
-    for news in 0..5 {
-        live(&mut scene, Duration::from_secs(2), |_| false);
-        let options = BroadcastOptions {
-            urgent: true,
-            ..BroadcastOptions::default()
-        };
-        let now = scene.now;
-        scene
-            .gossip
-            .broadcast(now, Queue::Events, &[news; 9], options);
-        // News for so many waits a little for more.
-        scene.wait(Duration::from_millis(4));
-        let packets = scene.packets();
-        let told = |message: &[u8]| matches!(Message::decode(message), Ok(Message::User(text)) if text == [news; 9]);
-        let told = packets.iter().filter(|(_, message)| told(message));
-        let told: std::collections::HashSet<_> = told.map(|(to, _)| to).collect();
-        receivers.push(told.len());
-        let mut pings = 0;
-        for (to, message) in packets {
-            if let Ok(Message::Ping(Ping { seq, .. })) = Message::decode(&message) {
-                pings += 1;
-                if lives(to) {
-                    scene.hear(&Message::Ack(Ack::new(seq, b"")));
-                }
-            }
-        }
-        pinged.push(pings);
-    }
-    assert_eq!(receivers, [601, 601, 601, 301, 301]);
-    // In hundreds, as there are a few probes among them.
-    let pinged: Vec<_> = pinged.into_iter().map(|pings| pings / 100).collect();
-    assert_eq!(pinged, [0, 6, 3, 0, 0]);
-}
-
 #[test]
 fn who_fails_without_an_answer_comes_back_only_with_one() {
     let mut scene = Scene::quietly_among(2);
@@ -247,42 +204,4 @@ fn who_fails_without_an_answer_comes_back_only_with_one() {
     live(&mut scene, Duration::from_secs(1), |to| to == addr(2));
     assert!(matches!(scene.events()[..], [GossipEvent::Alive(_)]));
     assert!(scene.gossip.has_answered("n2"));
-}
-
-/// Two nodes have just met, and one of them sends a burst. The first answer of the other one is late.
-#[test]
-fn a_node_that_has_not_answered_yet_misses_nothing_of_a_burst() {
-    let mut scene = Scene::quietly_among(1);
-    let mut missing = BTreeSet::new();
-    let hear = |scene: &mut Scene, missing: &mut BTreeSet<u16>| {
-        for (to, message) in scene.packets() {
-            assert_eq!(to, addr(2));
-            if let Ok(Message::User(&[a, b, ..])) = Message::decode(&message) {
-                missing.remove(&u16::from_be_bytes([a, b]));
-            }
-        }
-    };
-    for number in 0..300_u16 {
-        let options = BroadcastOptions {
-            urgent: true,
-            ..BroadcastOptions::default()
-        };
-        let now = scene.now;
-        let message = [&number.to_be_bytes()[..], &[0; 700]].concat();
-        scene
-            .gossip
-            .broadcast(now, Queue::Events, &message, options);
-        missing.insert(number);
-        scene.wait(Duration::from_millis(8));
-        hear(&mut scene, &mut missing);
-        // For three times as long as an answer may take, it gets all at once.
-        assert!(missing.is_empty() || number > 1500 / 8, "{missing:?}");
-    }
-    assert!(missing.len() > 50, "{missing:?}");
-    scene.gossip.set_answered("n2");
-    for _ in 0..100 {
-        scene.wait(Duration::from_millis(10));
-        hear(&mut scene, &mut missing);
-    }
-    assert_eq!(missing, BTreeSet::new());
 }
