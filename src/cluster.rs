@@ -141,8 +141,8 @@ pub trait Cluster {
     /// Sends a user event to every node, this one included.
     ///
     /// # Errors
-    /// [`ClusterError::EventTooLarge`], [`ClusterError::EncodedEventTooLarge`], and [`ClusterError::TooManyEvents`] if there is
-    /// [no room](Self::has_room_for_event).
+    /// [`ClusterError::EventTooLarge`], [`ClusterError::EncodedEventTooLarge`] and [`ClusterError::Leaving`]. While there is
+    /// [no room](Self::has_room_for_event), [`ClusterError::TooManyEvents`] or [`ClusterError::JoinInProgress`].
     fn user_event(
         &mut self,
         now: Instant,
@@ -151,7 +151,9 @@ pub trait Cluster {
         coalesce: bool,
     ) -> Result<(), ClusterError>;
 
-    /// Whether another user event can be sent now. While there is no room, RPC clients wait with their next one.
+    /// Whether another user event can be submitted now. While this is false, RPC clients and `Handle::user_event` wait.
+    ///
+    /// If only the passage of time makes room, [`poll_timeout`](Self::poll_timeout) must return that time.
     fn has_room_for_event(&self) -> bool {
         true
     }
@@ -162,8 +164,8 @@ pub trait Cluster {
     /// members match. Serf's command `reachability` asks `_serf_ping`, which is acknowledged and not answered.
     ///
     /// # Errors
-    /// [`ClusterError::ReservedQueryName`], [`ClusterError::InvalidFilter`], [`ClusterError::QueryTooLarge`] and
-    /// [`ClusterError::TooManyQueries`].
+    /// [`ClusterError::ReservedQueryName`], [`ClusterError::InvalidFilter`], [`ClusterError::QueryTooLarge`],
+    /// [`ClusterError::TooManyQueries`] and [`ClusterError::QueryRateExceeded`].
     fn query(&mut self, now: Instant, request: QueryRequest) -> Result<QueryId, ClusterError>;
 
     /// Answers a query that arrived as an [`Event::Query`]. A node can answer a query once.

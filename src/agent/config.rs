@@ -164,6 +164,7 @@ impl Config {
             suspicion_mult: self.suspicion_mult,
             gossip_interval: self.gossip_interval,
             gossip_nodes: self.gossip_nodes,
+            broadcast_rate: self.broadcast_rate,
             retransmit_mult: self.retransmit_mult,
             push_pull_interval: self.push_pull_interval,
             reconnect_interval: reconnect_interval.unwrap_or(profile.reconnect_interval),

@@ -361,6 +361,11 @@ impl Gossip {
         &self.cx.refusals
     }
 
+    /// Whether a live member is a Serf agent or has not been identified yet.
+    pub const fn may_have_serf_agents(&self) -> bool {
+        self.members.nodes.may_have_serf_agents()
+    }
+
     /// Number of broadcasts in a queue.
     pub fn queued(&self, queue: Queue) -> usize {
         self.dissemination.queued(queue)

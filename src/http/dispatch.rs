@@ -171,8 +171,11 @@ fn failed(error: &ClusterError) -> Response {
         | ClusterError::QueryTooLarge(_)
         | ClusterError::TagsTooLarge(_)
         | ClusterError::NotSent(_) => "413 Content Too Large",
-        ClusterError::TooManyEvents | ClusterError::TooManyQueries(_) => "429 Too Many Requests",
-        ClusterError::LeaveInProgress => "409 Conflict",
+        ClusterError::TooManyEvents
+        | ClusterError::JoinInProgress
+        | ClusterError::QueryRateExceeded
+        | ClusterError::TooManyQueries(_) => "429 Too Many Requests",
+        ClusterError::LeaveInProgress | ClusterError::Leaving => "409 Conflict",
         ClusterError::RemovalTimedOut
         | ClusterError::UpdateTimedOut
         | ClusterError::NotEnded(_) => "504 Gateway Timeout",

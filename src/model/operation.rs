@@ -170,9 +170,18 @@ pub enum ClusterError {
     /// The message is within the configured limit but can't be sent to every node.
     #[error("{0}")]
     NotSent(String),
-    /// The latest events of this node were not sent yet, and another one would take the place of one of them.
-    #[error("too many events wait to be sent: try again in a moment")]
+    /// This node is sending events as fast as its rate limits allow.
+    #[error("event rate limit reached: try again shortly")]
     TooManyEvents,
+    /// This node is joining a cluster, which would not receive an event that is sent now.
+    #[error("a join is in progress: send the event again when the join has completed")]
+    JoinInProgress,
+    /// This node is leaving or has left the cluster, and accepts no more events.
+    #[error("this node is leaving the cluster: send the event through another node")]
+    Leaving,
+    /// This node is sending queries as fast as its rate limits allow.
+    #[error("query rate limit reached: try again shortly")]
+    QueryRateExceeded,
     /// Too many queries of this node have not ended.
     #[error("{0} queries are still open; wait for some to complete, or use a shorter timeout")]
     TooManyQueries(usize),

@@ -23,7 +23,14 @@ use crate::util::log_ring::lock;
 pub(super) const JOBS_MAX: usize = 4096;
 
 /// A function that the loop's thread calls with the cluster.
-type Job<C> = Box<dyn FnOnce(&mut C, Instant) + Send>;
+type Call<C> = Box<dyn FnOnce(&mut C, Instant) + Send>;
+
+/// A queued call.
+struct Job<C> {
+    call: Call<C>,
+    /// Whether the call sends an event, and so must wait until the cluster has room for it.
+    sends_event: bool,
+}
 
 /// Why a job was refused or has no result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -199,6 +206,14 @@ impl<C> Handle<C> {
         &self,
         job: impl FnOnce(&mut C, Instant) -> T + Send + 'static,
     ) -> Result<Reply<T>, HandleError> {
+        self.submit(false, job)
+    }
+
+    fn submit<T: Send + 'static>(
+        &self,
+        sends_event: bool,
+        job: impl FnOnce(&mut C, Instant) -> T + Send + 'static,
+    ) -> Result<Reply<T>, HandleError> {
         let slot = Arc::new(Mutex::new(Slot {
             result: None,
             waker: None,
@@ -216,7 +231,8 @@ impl<C> Handle<C> {
         if queue.jobs.len() >= JOBS_MAX {
             return Err(HandleError::Full);
         }
-        queue.jobs.push_back(Box::new(job));
+        let call = Box::new(job);
+        queue.jobs.push_back(Job { call, sends_event });
         drop(queue);
         self.0.wake();
         Ok(Reply(slot))
@@ -232,16 +248,6 @@ impl<C> Handle<C> {
         self.0.woken.store(false, Ordering::Release);
     }
 
-    /// The next job.
-    pub(super) fn pop(&self) -> Option<Job<C>> {
-        crate::util::queue::pop_and_shrink(&mut lock(&self.0.queue).jobs)
-    }
-
-    /// Whether jobs wait.
-    pub(super) fn has_jobs(&self) -> bool {
-        !lock(&self.0.queue).jobs.is_empty()
-    }
-
     /// Accepts no more jobs, and drops those that wait.
     pub(super) fn close(&self) {
         let mut queue = lock(&self.0.queue);
@@ -252,7 +258,28 @@ impl<C> Handle<C> {
     }
 }
 
+impl<C: Cluster> Job<C> {
+    fn can_run(&self, cluster: &C) -> bool {
+        !self.sends_event || cluster.has_room_for_event()
+    }
+}
+
 impl<C: Cluster> Handle<C> {
+    /// Removes the next job, unless it has to wait for room in the cluster.
+    pub(super) fn pop(&self, cluster: &C) -> Option<Call<C>> {
+        let jobs = &mut lock(&self.0.queue).jobs;
+        if jobs.front().is_some_and(|job| !job.can_run(cluster)) {
+            return None;
+        }
+        crate::util::queue::pop_and_shrink(jobs).map(|job| job.call)
+    }
+
+    /// Whether a job can run now.
+    pub(super) fn has_jobs(&self, cluster: &C) -> bool {
+        let jobs = &lock(&self.0.queue).jobs;
+        jobs.front().is_some_and(|job| job.can_run(cluster))
+    }
+
     /// Leaves the cluster gracefully, which ends the loop.
     ///
     /// # Errors
@@ -266,6 +293,9 @@ impl<C: Cluster> Handle<C> {
 
     /// Sends a user event to every node.
     ///
+    /// While the cluster has [no room](Cluster::has_room_for_event), the event waits in the job queue, and later jobs wait
+    /// behind it. Await the reply to slow down with the cluster.
+    ///
     /// # Errors
     /// As for [`call`](Self::call). The reply has the cluster's result.
     pub fn user_event(
@@ -275,6 +305,8 @@ impl<C: Cluster> Handle<C> {
         coalesce: bool,
     ) -> Result<Reply<Result<(), ClusterError>>, HandleError> {
         let (name, payload) = (name.into(), payload.into());
-        self.call(move |cluster, now| cluster.user_event(now, &name, &payload, coalesce))
+        self.submit(true, move |cluster, now| {
+            cluster.user_event(now, &name, &payload, coalesce)
+        })
     }
 }

@@ -519,6 +519,7 @@ impl<C: Cluster> Node<C> {
             return true;
         }
         self.sessions.has_ready()
+            || self.connections().waits_for_room() && self.cluster.has_room_for_event()
     }
 
     /// Sends new log lines to monitors.

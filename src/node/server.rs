@@ -166,6 +166,8 @@ pub struct Server<C> {
     addresses: Option<AddressWatch>,
     waker: Arc<Waker>,
     handle: Handle<C>,
+    /// Whether jobs were served before clients the last time that both waited to send an event.
+    jobs_go_first: bool,
     scratch: Vec<u8>,
     life: Life,
 }
@@ -268,6 +270,7 @@ impl<C: Cluster> Server<C> {
             #[cfg(target_os = "linux")]
             addresses: None,
             handle: Handle::new(Arc::clone(&waker)),
+            jobs_go_first: false,
             waker,
             scratch: vec![0; SCRATCH_BYTES],
             life: Life::Serving,

@@ -30,9 +30,11 @@ enum Leave {
     Left,
 }
 
-/// What follows when a broadcast has ended. This node's own leave takes three steps.
+/// What follows when a broadcast has ended. This node's own leave takes four steps.
 #[derive(Debug)]
 enum WaitingOperation {
+    /// The accepted events were sent: the leave intent follows.
+    Flush(OperationId),
     /// Its intent was broadcast: gossip leaves next.
     LeaveIntent(OperationId),
     /// Gossip has left. The broadcast still needs time to propagate.
@@ -50,7 +52,11 @@ pub(super) struct Operations {
     joins: HashMap<u64, (OperationId, bool)>,
     /// Whether this node has broadcast its intent to join. One that returns does so too when another node has found it.
     announced: bool,
+    /// Whether the latest join began without any peer, and no peer's state has been merged since.
+    awaits_cluster: bool,
     leave: Leave,
+    /// Identifies the first step of a leave while it waits for the accepted events to be sent.
+    flush: Option<BroadcastToken>,
     /// Operations that wait for a broadcast.
     waits: HashMap<BroadcastToken, (TimerKey, WaitingOperation)>,
     /// Number of these so far.
@@ -70,6 +76,17 @@ impl Operations {
     /// Number of joins.
     pub(super) fn joins(&self) -> usize {
         self.joins.len()
+    }
+
+    /// Whether this node has no cluster yet, but is trying to join one. An event sent now would
+    /// have no receivers, and a Lamport time that the cluster treats as old.
+    pub(super) fn is_joining(&self) -> bool {
+        self.awaits_cluster && !self.joins.is_empty()
+    }
+
+    /// Whether a graceful leave has begun.
+    pub(super) fn is_leaving(&self) -> bool {
+        self.leave != Leave::Alive
     }
 
     /// Number of operations.
@@ -93,6 +110,7 @@ impl Operations {
             cx.outputs.complete(operation_id, outcome);
             return false;
         }
+        self.awaits_cluster = self.is_joining() || cx.gossip.present() == 1;
         let join = cx.gossip.join(cx.now, whose, addresses);
         self.joins.insert(join, (operation_id, replay));
         replay
@@ -114,6 +132,7 @@ impl Operations {
 
     /// Handles that another node's state is merged.
     pub(super) fn handle_merged(&mut self, cx: &mut Context, members: &mut Members) {
+        self.awaits_cluster &= cx.gossip.present() == 1;
         if !self.announced {
             self.announce(cx, members);
         }
@@ -193,6 +212,15 @@ impl Operations {
         };
         cx.timers.cancel(timer);
         match operation {
+            WaitingOperation::Flush(operation_id) => {
+                self.flush = None;
+                if !heard {
+                    warn!(
+                        "serf: timeout while sending accepted events before leaving; other members may not have all of them"
+                    );
+                }
+                self.announce_leave(cx, members, operation_id);
+            }
             WaitingOperation::LeaveIntent(operation_id) => {
                 if !heard {
                     warn!("serf: timeout while waiting for graceful leave");
@@ -249,6 +277,28 @@ impl Operations {
         if let Some(snapshot) = &mut files.snapshot {
             snapshot.handle_leave(cx.now);
         }
+        if cx.gossip.is_flushed(Queue::Events) {
+            return self.announce_leave(cx, members, operation_id);
+        }
+        let deadline = cx.now + cx.broadcast_timeout();
+        self.flush = Some(self.continue_by(cx, deadline, WaitingOperation::Flush(operation_id)));
+    }
+
+    /// Continues a leave once all accepted events have been sent.
+    pub(super) fn check_flushed(&mut self, cx: &mut Context, members: &mut Members) {
+        if let Some(token) = self.flush
+            && cx.gossip.is_flushed(Queue::Events)
+        {
+            self.handle_broadcast(cx, members, token, true);
+        }
+    }
+
+    fn announce_leave(
+        &mut self,
+        cx: &mut Context,
+        members: &mut Members,
+        operation_id: OperationId,
+    ) {
         let name = members.list.local_name().clone();
         let then = WaitingOperation::LeaveIntent(operation_id);
         self.intend_leave(cx, members, &name, false, then);

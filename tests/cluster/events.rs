@@ -70,6 +70,26 @@ fn bursts_of_events_reach_every_node_once() {
     }
 }
 
+/// A faster sender would make Serf agents reject each other's events as too old.
+#[test]
+fn burst_reaches_a_serf_agent_at_the_rate_that_it_tolerates() {
+    const EVENTS: usize = 400;
+    let ours = Node::start(Serfling, "ours", &["-profile=lan"]);
+    let reference = Node::joining(Reference, "reference", &ours, &["-profile=lan"]);
+    let mut nodes = vec![ours, reference];
+    wait_for_agreement(&mut nodes, 2);
+    let start = Instant::now();
+    for number in 0..EVENTS {
+        let name = format!("burst-{number}");
+        nodes[0].client.user_event(&name, b"", false).unwrap();
+    }
+    // A burst of 256, then 100 per second. A slow machine can only make this take longer.
+    assert!(start.elapsed() > Duration::from_secs(1));
+    wait_until("all events arrive", &mut nodes, |nodes| {
+        nodes[1].agent.log().matches("user-event: burst-").count() == EVENTS
+    });
+}
+
 /// The events come faster than an agent can send them, so it makes the clients wait.
 #[test]
 fn a_flood_of_events_reaches_another_node_whole() {

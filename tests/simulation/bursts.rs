@@ -22,9 +22,8 @@ fn send(world: &mut World, name: &str) {
     });
 }
 
-/// Where the nodes share a machine, the packets of the others would hold up the next event.
 #[test]
-fn each_event_of_a_burst_is_everywhere_at_once_and_the_others_forward_little_meanwhile() {
+fn each_event_of_a_burst_reaches_all_nodes_in_one_hop() {
     let mut world = settled(81);
     let before = world.packets;
     for number in 0..10 {
@@ -33,20 +32,20 @@ fn each_event_of_a_burst_is_everywhere_at_once_and_the_others_forward_little_mea
         world.run(Duration::from_millis(10));
         assert_eq!(heard(&mut world, &name), [1; NODES], "{name}");
     }
-    // Ten announcements, and a round of three packets from each node.
+    // Ten direct sends, and a round of three packets from each node.
     let packets = (world.packets - before) as usize;
     assert!(packets < 14 * NODES, "{packets}");
 }
 
-/// Each is the last one so far, so no node can tell that it misses one.
+/// Each event is the latest one, so no later event reveals the loss.
 #[test]
-fn nodes_that_lose_an_announcement_get_the_event_from_others() {
+fn lost_direct_send_is_repaired_within_a_second() {
     let mut world = settled(82);
     world.network.loss = 0.1;
     for number in 0..20 {
         let name = format!("deploy-{number}");
         send(&mut world, &name);
-        world.run(SECOND / 2);
+        world.run(SECOND);
         assert_eq!(heard(&mut world, &name), [1; NODES], "{name}");
         world.run(SECOND);
     }

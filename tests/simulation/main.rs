@@ -8,6 +8,7 @@
 )]
 
 mod agenda;
+mod backpressure;
 mod bursts;
 mod busy;
 mod contacts;

@@ -59,7 +59,7 @@ fn a_member_that_comes_and_goes_is_taken_back() {
 /// The one in the middle passes on what the outer ones send, and their answers.
 #[test]
 fn everybody_hears_and_answers_everybody() {
-    for (seed, count) in [(75, 5), (76, 6), (77, 7), (78, 8)] {
+    for (seed, count) in [(75, 5), (76, 6), (77, 7), (78, 8), (79, 51)] {
         let mut world = star(seed, count);
         // Until each outer node has missed the direct answers of each other one a few times.
         world.run(SECOND * (20 + 10 * count as u32));

@@ -35,6 +35,7 @@ fn put_profile(defaults: &mut Settings, profile: Profile) {
     defaults.put("suspicion_mult", timing.suspicion_mult.to_string());
     defaults.put("retransmit_mult", timing.retransmit_mult.to_string());
     defaults.put("gossip_nodes", timing.gossip_nodes.to_string());
+    defaults.put("broadcast_rate", timing.broadcast_rate.to_string());
     for (option, value) in profile.other_presets() {
         defaults.put(option, *value);
     }

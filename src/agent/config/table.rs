@@ -222,9 +222,6 @@ settings! {
         "broadcast_timeout" -"broadcast-timeout"="DURATION" => broadcast_timeout: Duration = "5s";
         /// Maximum time between attempts to reconnect to a failed member or a seed. Attempts back off exponentially up to this value.
         "reconnect_interval" ="DURATION" => reconnect_interval: Duration, unset "30s; 60s with the wan profile, 5m with metered";
-        /// Maximum bytes per second for sending this node's events and queries, summed over all members, 1024 to 1073741824. Above
-        /// this rate, events wait and queries are rejected.
-        "broadcast_rate" -"broadcast-rate"="BYTES" => broadcast_rate: Option<usize>, by |text| within(text, 1024, 1073741824).map(Some), unset "8388608, or 1048576 with the wan profile", since "0.1.0";
         /// How long failed nodes stay in the member list.
         "reconnect_timeout" ="DURATION" => reconnect_timeout: Duration = "24h";
         /// How long nodes that have left stay in the member list.
@@ -246,6 +243,9 @@ settings! {
         "gossip_nodes" ="N" => gossip_nodes: usize, by |text| within(text, 1, 1000), keeps zero, unset "set by the profile", since "0.1.0";
         /// Number of times that an update is gossiped, scaled by the logarithm of the cluster size.
         "retransmit_mult" ="N" => retransmit_mult: u32, by |text| within(text, 1, 1000), keeps zero, unset "set by the profile", since "0.1.0";
+        /// Maximum bytes per second for sending this node's events and queries, summed over all members, 1024 to 1073741824. Above
+        /// this rate, events wait and queries are rejected.
+        "broadcast_rate" -"broadcast-rate"="BYTES" => broadcast_rate: usize, by |text| within(text, 1024, 1073741824), keeps zero, unset "set by the profile", since "0.1.0";
         /// Time between full state exchanges over TCP. It grows with the cluster size above 32 nodes.
         "push_pull_interval" ="DURATION" => push_pull_interval: Duration, keeps zero, unset "set by the profile", since "0.1.0";
         /// Maximum UDP payload of gossip, from 548 to 8972. Should not exceed the path MTU minus the IP and UDP headers.

@@ -33,7 +33,7 @@ pub const MESSAGES_MAX: usize = 2 * COMPOUND_MESSAGES_MAX;
 /// Bytes that each message in a compound needs besides its own.
 pub const COMPOUND_ENTRY_BYTES: usize = 2;
 /// Smaller packets are sent as they are. To compress one seldom saves a byte, and takes longer than all the rest.
-const COMPRESSED_BYTES_MIN: usize = 256;
+pub(crate) const COMPRESSED_BYTES_MIN: usize = 256;
 const CHECKSUM_HEADER_BYTES: usize = 5;
 /// First memberlist protocol version that supports checksums.
 const CHECKSUM_PROTOCOL_MIN: u8 = 5;
@@ -329,6 +329,18 @@ impl Envelope {
         messages: &[M],
         receiver_protocol_max: u8,
         rng: &mut R,
+        send: impl FnMut(Vec<u8>),
+    ) -> Result<(), MessageTooLarge> {
+        self.seal_packets_with(messages, receiver_protocol_max, true, rng, send)
+    }
+
+    /// Like [`seal_packets`](Self::seal_packets), but skips compression unless `compress` is set.
+    pub(crate) fn seal_packets_with<M: AsRef<[u8]>, R: CryptoRng + ?Sized>(
+        &self,
+        messages: &[M],
+        receiver_protocol_max: u8,
+        compress: bool,
+        rng: &mut R,
         mut send: impl FnMut(Vec<u8>),
     ) -> Result<(), MessageTooLarge> {
         let mut lengths = messages.iter().map(|message| message.as_ref().len());
@@ -337,10 +349,12 @@ impl Envelope {
         }
         for messages in messages.chunks(COMPOUND_MESSAGES_MAX) {
             match messages {
-                [message] => send(self.seal_packet(message.as_ref(), receiver_protocol_max, rng)),
+                [message] => {
+                    send(self.seal_packet(message.as_ref(), receiver_protocol_max, compress, rng))
+                }
                 _ => {
                     let message = Zeroizing::new(compound(messages));
-                    send(self.seal_packet(&message, receiver_protocol_max, rng));
+                    send(self.seal_packet(&message, receiver_protocol_max, compress, rng));
                 }
             }
         }
@@ -351,9 +365,10 @@ impl Envelope {
         &self,
         message: &[u8],
         receiver_protocol_max: u8,
+        compress: bool,
         rng: &mut R,
     ) -> Vec<u8> {
-        let compress = self.config.compress && message.len() >= COMPRESSED_BYTES_MIN;
+        let compress = compress && self.config.compress && message.len() >= COMPRESSED_BYTES_MIN;
         let keep = self.ciphers().is_none() && message.len() <= PACKET_BYTES_BUDGET;
         let compressed = compress.then(|| self::compress(message, keep)).flatten();
         let message = compressed.as_deref().unwrap_or(message);

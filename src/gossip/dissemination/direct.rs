@@ -8,6 +8,9 @@
 //! One token bucket limits the bytes sent to all members together. The queue itself never drops
 //! a message: producers check [`DirectSend::has_room`] and apply backpressure.
 //!
+//! A Serf agent handles waiting messages last in, first out. While a member may be a Serf agent,
+//! batches are therefore spaced so that the agent has handled one before the next arrives.
+//!
 //! Invariant: `queued` and `keyed` summarize exactly the entries of `queue`.
 
 use std::collections::VecDeque;
@@ -36,6 +39,10 @@ const QUERY_BACKLOG_PACKETS: usize = 8;
 /// because the system calls that take the time happen after the core returns.
 const PACKETS_PER_TURN: usize = 64;
 
+/// Minimum time between batches while a member may be a Serf agent. A busy agent reorders about
+/// 5 % of the packets that are 1 ms apart, and 0.1 % of those that are 5 ms apart.
+const SERF_SPACING: Duration = Duration::from_millis(5);
+
 /// The size of a backlog.
 #[derive(Debug, Clone, Copy, Default)]
 struct Backlog {
@@ -56,6 +63,8 @@ pub(super) struct DirectSend {
     /// The members that have not been sent the batch yet, verified members first.
     receivers: VecDeque<NodeId>,
     bucket: TokenBucket,
+    /// The next batch does not start before this time.
+    next_batch: Instant,
     due: Option<Instant>,
 }
 
@@ -69,6 +78,7 @@ impl DirectSend {
             batch: Vec::new(),
             receivers: VecDeque::new(),
             bucket: TokenBucket::new(now, rate, BURST),
+            next_batch: now,
             due: None,
         }
     }
@@ -100,7 +110,10 @@ impl DirectSend {
         }
         let receivers = members.peers_active.clamp(1, RECEIVERS_MAX);
         let rate = cx.timing.broadcast_rate / receivers;
+        let spaced = BACKLOG.as_millis() / SERF_SPACING.as_millis();
+        let spaced = spaced as usize * cx.envelope.packet_room();
         bytes < rate / 1000 * BACKLOG.as_millis() as usize
+            && (bytes < spaced || !members.nodes.may_have_serf_agents())
     }
 
     /// Appends a broadcast.
@@ -161,7 +174,7 @@ impl DirectSend {
             return;
         }
         let mut budget = PACKETS_PER_TURN;
-        while budget > 0 && self.bucket.is_ready(cx.now) {
+        while budget > 0 && self.ready_at(cx.now) <= cx.now {
             if self.batch.is_empty() {
                 if self.queue.is_empty() {
                     break;
@@ -176,16 +189,27 @@ impl DirectSend {
         self.schedule(cx.now);
     }
 
+    /// The earliest time, not before `now`, at which the next packet may be sent.
+    fn ready_at(&self, now: Instant) -> Instant {
+        let tokens = self.bucket.ready_at(now);
+        if self.batch.is_empty() {
+            tokens.max(self.next_batch)
+        } else {
+            tokens
+        }
+    }
+
     fn schedule(&mut self, now: Instant) {
+        let ready_at = self.ready_at(now);
         if self.queue.is_empty() && self.batch.is_empty() {
             self.due = None;
             self.queue.shrink_to(PACKETS_PER_TURN);
-        } else if self.bucket.is_ready(now) {
+        } else if ready_at <= now {
             // An overdue time stays as it is, because the event loop serves incoming packets
             // before timers that have only just become due.
             self.due.get_or_insert(now);
         } else {
-            self.due = Some(self.bucket.ready_at(now));
+            self.due = Some(ready_at);
         }
     }
 
@@ -201,6 +225,9 @@ impl DirectSend {
             bytes += next.bytes();
             let next = self.remove_at(0);
             self.batch.extend(next);
+        }
+        if members.nodes.may_have_serf_agents() {
+            self.next_batch = cx.now + SERF_SPACING;
         }
         self.receivers = members.pick_active(&mut cx.rng, RECEIVERS_MAX).into();
         let receivers = self.receivers.iter().filter_map(|id| members.get(*id));

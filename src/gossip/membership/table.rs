@@ -318,6 +318,11 @@ impl NodeTable {
         self.unidentified
     }
 
+    /// Whether a live member is a Serf agent or has not been identified yet.
+    pub(crate) const fn may_have_serf_agents(&self) -> bool {
+        self.serf_agents + self.unidentified > 0
+    }
+
     /// Records which program another node runs.
     pub(crate) fn set_implementation(&mut self, id: NodeId, implementation: Implementation) {
         if id != LOCAL {

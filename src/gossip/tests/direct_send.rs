@@ -8,7 +8,7 @@ use crate::gossip::dissemination::direct::{HEADER_BYTES, RECEIVERS_MAX};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A node with this many verified members and empty queues. It does not probe.
+/// A node with this many verified serfling members and empty queues. It does not probe.
 fn idle(others: u8, rate: usize) -> Scene {
     let mut scene = Scene::configured(|config| {
         config.timing.broadcast_rate = rate;
@@ -18,6 +18,8 @@ fn idle(others: u8, rate: usize) -> Scene {
     let mut scene = scene.with_others(others);
     for last in 2..2 + others {
         scene.gossip.set_answered(&format!("n{last}"));
+        let nodes = &mut scene.gossip.members.nodes;
+        nodes.set_implementation(u32::from(last) - 1, Implementation::Serfling);
     }
     scene.wait(120 * SECOND);
     scene.commands();
@@ -71,6 +73,40 @@ fn saturated_sender_keeps_to_the_rate_and_fills_its_packets() {
     assert!((RATE..RATE + RATE / 20).contains(&bytes), "{bytes}");
     let full = PACKET_BYTES_BUDGET - 110..=PACKET_BYTES_BUDGET;
     assert!(sizes.iter().all(|size| full.contains(size)), "{sizes:?}");
+}
+
+#[test]
+fn packets_are_spaced_while_a_member_may_be_a_serf_agent() {
+    for (implementation, expected) in [
+        (Implementation::Serfling, [3, 0, 0]),
+        (Implementation::Serf, [1, 1, 1]),
+        (Implementation::Unknown, [1, 1, 1]),
+    ] {
+        let mut scene = idle(1, Timing::LAN.broadcast_rate);
+        let nodes = &mut scene.gossip.members.nodes;
+        nodes.set_implementation(1, implementation);
+        (0..3).for_each(|_| scene.send_direct(&[7; 1000]));
+        let sent = [4, 4, 4].map(|millis| {
+            scene.wait(Duration::from_millis(millis));
+            let sizes = packet_sizes(&mut scene).into_iter();
+            sizes.filter(|size| *size > 1000).count()
+        });
+        assert_eq!(sent, expected, "{implementation:?}");
+    }
+}
+
+#[test]
+fn packets_are_compressed_only_at_a_low_rate() {
+    let mut scene = idle(1, Timing::LAN.broadcast_rate);
+    scene.gossip.cx.envelope = Envelope::new(EnvelopeConfig::default());
+    for _ in 0..2 {
+        (0..100).for_each(|_| scene.send_direct(&[7; 1000]));
+        scene.wait(Duration::ZERO);
+        let sizes = packet_sizes(&mut scene);
+        assert!(sizes[0] < 200 && sizes[99] > 1000, "{sizes:?}");
+        scene.wait(20 * SECOND);
+        scene.commands();
+    }
 }
 
 #[test]

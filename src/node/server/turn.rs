@@ -55,7 +55,7 @@ impl<C: Cluster> Server<C> {
                 .questions
                 .as_ref()
                 .is_some_and(PacketSocket::has_packets)
-            || self.handle.has_jobs()
+            || self.handle.has_jobs(self.node.cluster())
             || self.handle.is_stopping() && self.life == Life::Serving
             || matches!(self.life, Life::Stopping { .. }) && !self.node.connections().has_waiting()
             || self.node.has_work()
@@ -114,6 +114,13 @@ impl<C: Cluster> Server<C> {
         if due.is_some_and(|due| due <= now && (!packets_wait || due + TIMERS_WAIT_MAX <= now)) {
             self.node.handle_timeout(now);
         }
+        // Sending has made room for events. Waiting jobs and waiting clients take turns at using it.
+        if self.node.connections().waits_for_room() && self.handle.has_jobs(self.node.cluster()) {
+            self.jobs_go_first = !self.jobs_go_first;
+            if self.jobs_go_first {
+                self.run_jobs(now);
+            }
+        }
         self.node.handle_ready(now);
         self.clients.write_rest(self.node.connections_mut());
     }
@@ -163,7 +170,7 @@ impl<C: Cluster> Server<C> {
     /// Runs the jobs of other threads.
     fn run_jobs(&mut self, now: Instant) {
         let mut share = CLOCK.share(TURN_SHARE);
-        while let Some(job) = self.handle.pop() {
+        while let Some(job) = self.handle.pop(self.node.cluster()) {
             self.node.with_cluster(now, |cluster| job(cluster, now));
             if share.is_over() {
                 return;

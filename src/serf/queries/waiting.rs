@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
+use std::time::Instant;
 
 use zeroize::Zeroizing;
 
@@ -20,7 +21,7 @@ type Message = Zeroizing<Vec<u8>>;
 #[derive(Debug, Default)]
 pub(in crate::serf) struct WaitingQueries {
     /// The sender that is next comes first.
-    senders: VecDeque<(IpAddr, VecDeque<Message>)>,
+    senders: VecDeque<(IpAddr, VecDeque<(Message, Instant)>)>,
     bytes: usize,
     /// What is left of this turn; `None` once the share is over.
     share: Option<Share>,
@@ -50,9 +51,10 @@ impl WaitingQueries {
         !self.senders.is_empty()
     }
 
-    pub(in crate::serf) fn push(&mut self, from: IpAddr, message: &[u8]) {
+    /// Queues a query that expires at `deadline`.
+    pub(in crate::serf) fn push(&mut self, from: IpAddr, message: &[u8], deadline: Instant) {
         self.bytes += message.len();
-        let message = Zeroizing::new(message.to_vec());
+        let message = (Zeroizing::new(message.to_vec()), deadline);
         let known = self.senders.iter_mut().find(|(ip, _)| *ip == from);
         match known {
             Some((_, queue)) => queue.push_back(message),
@@ -61,18 +63,23 @@ impl WaitingQueries {
         while self.bytes > BYTES_MAX
             && let Some((_, most)) = self.senders.iter_mut().max_by_key(|(_, queue)| queue.len())
         {
-            self.bytes -= most.pop_back().map_or(0, |message| message.len());
+            self.bytes -= most.pop_back().map_or(0, |(message, _)| message.len());
             self.senders.retain(|(_, queue)| !queue.is_empty());
         }
     }
 
-    /// Returns the next query, unless the share of this turn is over.
-    pub(in crate::serf) fn pop(&mut self) -> Option<(IpAddr, Message)> {
+    /// Returns the next query that has not expired, unless the time slice is over.
+    pub(in crate::serf) fn pop(&mut self, now: Instant) -> Option<(IpAddr, Message)> {
+        let mut queries = std::iter::from_fn(|| self.pop_next());
+        queries.find_map(|(from, message, deadline)| (now <= deadline).then_some((from, message)))
+    }
+
+    fn pop_next(&mut self) -> Option<(IpAddr, Message, Instant)> {
         if self.senders.is_empty() || !self.is_open() {
             return None;
         }
         let (from, mut queue) = self.senders.pop_front()?;
-        let message = queue.pop_front()?;
+        let (message, deadline) = queue.pop_front()?;
         self.bytes -= message.len();
         if queue.is_empty() {
             // Releases the memory of a flood.
@@ -80,7 +87,7 @@ impl WaitingQueries {
         } else {
             self.senders.push_back((from, queue));
         }
-        Some((from, message))
+        Some((from, message, deadline))
     }
 }
 
@@ -97,35 +104,46 @@ mod tests {
 
     #[test]
     fn senders_take_turns_and_the_greediest_loses() {
-        let mut waiting = WaitingQueries::default();
+        let (mut waiting, now) = (WaitingQueries::default(), Instant::now());
         for at in 0..200_u8 {
-            waiting.push(host(1), &[at; 2000]);
+            waiting.push(host(1), &[at; 2000], now);
         }
-        waiting.push(host(2), &[0; 2000]);
-        waiting.push(host(3), &[1; 2000]);
+        waiting.push(host(2), &[0; 2000], now);
+        waiting.push(host(3), &[1; 2000], now);
         assert!(waiting.bytes <= BYTES_MAX);
         let share = Clock::Simulated.share(Duration::from_secs(1));
         waiting.begin(share, true);
-        let order = [(); 5].map(|()| waiting.pop().unwrap().0);
+        let order = [(); 5].map(|()| waiting.pop(now).unwrap().0);
         assert_eq!(order, [1, 2, 3, 1, 1].map(host));
-        while waiting.pop().is_some() {}
+        while waiting.pop(now).is_some() {}
         assert_eq!((waiting.bytes, waiting.senders.len()), (0, 0));
     }
 
     #[test]
     fn what_waits_has_its_turn_in_the_next() {
-        let mut waiting = WaitingQueries::default();
+        let (mut waiting, now) = (WaitingQueries::default(), Instant::now());
         let share = Clock::Simulated.share(Duration::from_micros(4));
         waiting.begin(share, false);
         waiting.note_handled();
         assert!(waiting.is_open());
         waiting.note_handled();
         assert!(!waiting.is_open());
-        waiting.push(host(1), b"a");
+        waiting.push(host(1), b"a", now);
         // Another packet comes in the same turn.
         waiting.begin(share, false);
-        assert!(waiting.pop().is_none() && waiting.has_more());
+        assert!(waiting.pop(now).is_none() && waiting.has_more());
         waiting.begin(share, true);
-        assert!(waiting.pop().is_some() && !waiting.has_more());
+        assert!(waiting.pop(now).is_some() && !waiting.has_more());
+    }
+
+    #[test]
+    fn expired_query_is_skipped() {
+        let (mut waiting, now) = (WaitingQueries::default(), Instant::now());
+        let later = now + Duration::from_secs(1);
+        waiting.push(host(1), b"expired", now);
+        waiting.push(host(2), b"valid", later);
+        waiting.begin(Clock::Simulated.share(Duration::from_secs(1)), true);
+        assert_eq!(waiting.pop(later).unwrap().0, host(2));
+        assert!(!waiting.has_more());
     }
 }

@@ -224,9 +224,13 @@ impl Connections {
         must_wait
     }
 
-    /// Lets publishers continue when there is no slow subscriber left, and room.
+    /// Resumes the waiting publishers once no subscriber is behind and the cluster has room.
+    ///
+    /// The order is round robin: the publisher that was paused first is the one that used up the
+    /// room, so it is resumed last.
     pub(super) fn resume_publishers(&mut self) {
-        if self.behind == 0 && !self.cluster_is_full {
+        if self.behind == 0 && !self.cluster_is_full && !self.paused_publishers.is_empty() {
+            self.paused_publishers.rotate_left(1);
             for id in std::mem::take(&mut self.paused_publishers) {
                 self.resume(id);
             }

@@ -102,7 +102,7 @@ pub(crate) enum Pause {
     Operation(OperationId),
     /// A query over HTTP is in progress.
     Query,
-    /// Slow subscribers have to catch up before the next event.
+    /// Its next event waits for slow subscribers, or for room in the cluster.
     BackPressure,
     /// Its next response needs memory that others take.
     Memory,

@@ -16,7 +16,7 @@ fn each_profile_yields_its_timing() {
 #[test]
 fn timing_options_override_a_profile_from_a_later_file() {
     let options = r#"{"probe_interval": "7s", "probe_timeout": "2s", "suspicion_mult": 2, "gossip_interval": "1s",
-        "gossip_nodes": 5, "retransmit_mult": 6, "push_pull_interval": "1h", "user_coalesce_period": "0s"}"#;
+        "gossip_nodes": 5, "broadcast_rate": 4096, "retransmit_mult": 6, "push_pull_interval": "1h", "user_coalesce_period": "0s"}"#;
     let (config, _) = load(&[options, r#"{"profile": "wan"}"#]).unwrap();
     let expected = Timing {
         probe_interval: Duration::from_secs(7),
@@ -24,6 +24,7 @@ fn timing_options_override_a_profile_from_a_later_file() {
         suspicion_mult: 2,
         gossip_interval: Duration::from_secs(1),
         gossip_nodes: 5,
+        broadcast_rate: 4096,
         retransmit_mult: 6,
         push_pull_interval: Duration::from_secs(3600),
         ..Timing::WAN
