@@ -32,13 +32,13 @@ use crate::util::address::{AddrParts, DEFAULT_GOSSIP_PORT, RpcAddr};
 use crate::util::keepalive::connect_to_first;
 use crate::util::secret::Secret;
 
-/// How long a running agent may take to answer.
+/// Timeout for connecting to another agent and for its response.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Tries what a start with these files and flags would do.
+/// Checks whether an agent would start with these files and flags.
 pub fn check(files: &[PathBuf], flags: &Settings) -> Report {
     let (config, mut report) = Config::examine(flags.clone(), files, Pipes::Read);
-    // After a mistake, a default address may stand for the one that is meant.
+    // After an error, a default address may be standing in for the intended one, so do not bind it.
     let (has_mistakes, defaults) = (!report.problems.is_empty(), Settings::defaults());
     let is_meant = |key: &str| !has_mistakes || config.settings.text(key) != defaults.text(key);
     report.problems.append(&mut report.tolerated);
@@ -47,7 +47,7 @@ pub fn check(files: &[PathBuf], flags: &Settings) -> Report {
 }
 
 impl Report {
-    /// Warns if a file can't be replaced.
+    /// Warns if a file cannot be replaced.
     fn try_replacing(&mut self, what: &str, path: Option<&PathBuf>) {
         if let Some(path) = path
             && let Err(error) = try_replacing(path)
@@ -59,14 +59,14 @@ impl Report {
     }
 
     fn try_everything(&mut self, config: &Config, is_meant: &dyn Fn(&str) -> bool) {
-        // One of these signals tells that a file may not grow.
+        // Exceeding the file size limit raises SIGXFSZ, which must not kill the check.
         self.take(daemon::bear_signals());
         self.take(daemon::raise_limit());
         if let Some(facility) = config.syslog {
             let connected = Syslog::connect(facility);
             self.take(connected);
         }
-        // A wrong key has its own error.
+        // An invalid key has already been reported.
         let is_wrong =
             config.encrypt_key.is_none() && config.settings.text("encrypt_key").is_some();
         let keyring = (!is_wrong).then(|| keys::keyring(config, &mut self.warnings));
@@ -78,10 +78,10 @@ impl Report {
         let addr = has_address
             .then(|| serf_config::bind_address(config))
             .and_then(|addr| self.take(addr));
-        // Keep each port bound until all are.
+        // Keep each port bound until all are, to detect conflicts between them.
         let port = addr.and_then(|addr| self.take(serf_config::bind(addr)));
         let local = port.as_ref().map(GossipPort::local_addr).or(addr);
-        // Name, tags and limits are tried with any address.
+        // The name, tags and limits can be validated with any address.
         let any = SocketAddr::from((Ipv4Addr::LOCALHOST, DEFAULT_GOSSIP_PORT));
         let local = local.or_else(|| (!has_address).then_some(any));
         if let Some(local) = local {
@@ -99,13 +99,13 @@ impl Report {
         {
             self.take(Discovery::open(config, &local.ip(), advertised));
         }
-        // Joins and the running agent must not reach these instead of the agent that is meant.
+        // Close the listeners so that the following connections reach the intended agent instead of this process.
         drop(listeners);
         self.try_joining(config);
         self.excuse_running_agent(config, port.is_some());
     }
 
-    /// Tries the files and folders that the agent writes to.
+    /// Checks the files and directories that the agent writes to.
     fn try_files(&mut self, config: &Config) {
         let keyring = config.settings.keyring_path();
         self.try_replacing("changed keys", keyring.as_ref());
@@ -119,7 +119,7 @@ impl Report {
                 let error = ServerError::Snapshot(at(path, &error));
                 self.problems.push(daemon::start_error(error));
             }
-            // The agent starts without it.
+            // The agent can start without its snapshot.
             Some((path, Err(_))) => self.try_replacing("snapshot_path: the snapshot", Some(path)),
             _ => {}
         }
@@ -146,7 +146,7 @@ impl Report {
         }
     }
 
-    /// Binds the addresses of all servers while the gossip port is bound. Returns their sockets, which keep the ports.
+    /// Binds the addresses of all client services. Returns the sockets, which keep the ports reserved.
     fn try_addresses(
         &mut self,
         config: &Config,
@@ -181,8 +181,8 @@ impl Report {
         held
     }
 
-    /// Tries to reach one of the addresses without which the agent ends, at once or after some attempts. Only a join could tell whether
-    /// their keys are the same.
+    /// Checks that a join address is reachable, in the cases where the agent would otherwise exit. Only a real join could
+    /// detect an encryption key mismatch.
     fn try_joining(&mut self, config: &Config) {
         if let Some((words, error)) = unreachable(&config.start_join, config) {
             let text = format!(
@@ -200,8 +200,8 @@ impl Report {
         }
     }
 
-    /// Turns errors into warnings that exist only because the agent already runs: a configuration is checked in order
-    /// to reload or restart it. An agent with another name and another gossip port is another one, and stays.
+    /// Downgrades "in use" errors to warnings if the same agent is already running, since a configuration is often checked
+    /// before a reload or restart. An agent with a different name and gossip port is a real conflict.
     fn excuse_running_agent(&mut self, config: &Config, has_port: bool) {
         let Some(address) = &config.rpc_addr else {
             return;
@@ -257,7 +257,8 @@ fn find_command(command: &str) -> io::Result<()> {
     }
 }
 
-/// Why no node of a list can be reached: the words for it, and the last error. `None` if one answers, or the list is empty.
+/// Describes why none of the addresses is reachable, and returns the last error. Returns `None` if one is reachable or there
+/// are none.
 fn unreachable(addresses: &[String], config: &Config) -> Option<(String, io::Error)> {
     let mut failures = Vec::new();
     for text in addresses {
@@ -277,7 +278,7 @@ fn unreachable(addresses: &[String], config: &Config) -> Option<(String, io::Err
     failures.pop().map(|(_, error)| (words, error))
 }
 
-/// Connects to one of the addresses of a node, as a join does.
+/// Connects to a node over TCP, as a join does.
 fn reach(node: JoinAddress) -> io::Result<()> {
     let (ips, port) = (node.ips().into_iter(), node.port);
     let mut addresses: Vec<_> = ips.map(|ip| SocketAddr::new(ip, port)).collect();
@@ -288,7 +289,7 @@ fn reach(node: JoinAddress) -> io::Result<()> {
     connect_to_first(&addresses, ANSWER_TIMEOUT).map(drop)
 }
 
-/// Whether a running agent says that it is another node.
+/// Whether the running agent reports a different node name.
 fn has_other_name(client: &mut Client, name: &str) -> bool {
     let stats = client.stats().unwrap_or_default();
     let theirs = stats.get("agent").and_then(|agent| agent.get("name"));

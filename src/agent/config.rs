@@ -1,14 +1,14 @@
-//! The agent's configuration: the settings of files and command line, checked, with defaults for the rest.
+//! Loads and validates the agent's configuration from files and flags.
 //!
-//! Each source fills [`Settings`]. [`Config::load`] merges the files in order, then the command line, and turns the result
-//! into values that the rest of the agent need not check again. A user's mistake is an error that names the file and line,
-//! or the key. A setting that is odd but works is a warning, which the caller shows.
+//! Each source produces [`Settings`]. [`Config::load`] merges the files in order, then the flags, and parses the result into
+//! values that the rest of the agent need not validate again. Errors identify the file and line, or the option. Settings
+//! that are unusual but work produce warnings, which the caller prints.
 //!
-//! Loading does not use the network: host names in addresses are looked up later ([`AddrParts::resolve`]). Network
-//! interfaces and files are checked when they are used, except that no two [owned] paths may lead to one file.
+//! Loading does not use the network: hostnames are resolved later ([`AddrParts::resolve`]). Network interfaces and files are
+//! checked when they are used, except that no two [owned] paths may refer to the same file.
 //!
-//! Source of the facts: hashicorp/serf, `cmd/serf/command/agent/config.go`, `command.go` and
-//! `docs/agent/options.html.markdown`, and the messages of a running agent.
+//! The behavior follows hashicorp/serf (`cmd/serf/command/agent/config.go`, `command.go` and
+//! `docs/agent/options.html.markdown`) and the output of a running Serf agent.
 
 mod derived;
 mod error;
@@ -46,29 +46,30 @@ use crate::model::{JoinAddress, MemoryBudget, Tags};
 use crate::util::address::{AddrError, AddrParts, DEFAULT_GOSSIP_PORT, RpcAddr};
 use crate::util::log_ring::{Level, level_of};
 
-/// Environment variable for the RPC auth key, which no flag sets. Event handlers don't get it.
+/// Environment variable for the RPC auth token. It is not passed on to event handlers.
 pub const RPC_AUTH_VARIABLE: &str = "SERFLING_RPC_AUTH";
-/// The variable that the commands read. It counts for the agent too, if nothing else sets a key: a user that sets it expects one.
-/// Commands in event handlers need it.
+/// Environment variable from which the CLI reads the auth token. The agent uses it as a fallback, because a user who sets it
+/// expects authentication. It is passed on to event handlers, so that they can run CLI commands.
 pub const CLIENT_AUTH_VARIABLE: &str = "SERF_RPC_AUTH";
 /// The longest node name that [`Config::validate_node_names`] allows, in bytes.
 const NODE_NAME_BYTES_MAX: usize = 128;
-/// Shorter pauses between attempts to join would only cause traffic, and a leave needs this long to reach other nodes.
+/// Lower bound for the retry interval and the broadcast timeout. Faster retries only add traffic, and a leave needs this
+/// long to reach other nodes.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// Stands for a negative duration, which Serf accepts.
+/// Replaces a negative duration, which Serf accepts.
 const DURATION_MIN: Duration = Duration::from_nanos(1);
 
-/// The protocol of a collector of metrics.
+/// The protocol of a metrics sink.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Protocol {
-    /// Lines in datagrams.
+    /// statsd lines over UDP.
     Statsd,
-    /// Lines on a stream.
+    /// statsd lines over TCP.
     Statsite,
 }
 
 impl Protocol {
-    /// The configuration key for such a collector.
+    /// The option that sets the sink's address.
     pub(super) const fn key(self) -> &'static str {
         match self {
             Self::Statsd => "statsd_addr",
@@ -77,10 +78,10 @@ impl Protocol {
     }
 }
 
-/// What is wrong or odd about a configuration.
+/// The errors and warnings found in a configuration.
 #[derive(Debug, Default)]
 pub struct Report {
-    /// Errors that keep an agent from starting, in the words of a start, and in the order of files and keys.
+    /// Errors that prevent startup, in the order of files and options.
     pub problems: Vec<StartError>,
     /// Options that can never work, but that do not prevent Serf from starting. The agent logs them as warnings and starts
     /// too; `-check` reports them as errors.
@@ -90,12 +91,12 @@ pub struct Report {
 }
 
 impl Report {
-    /// Returns the value, or adds the error to the problems.
+    /// Returns the value, or records the error.
     pub(super) fn take<T>(&mut self, tried: Result<T, impl Into<StartError>>) -> Option<T> {
         tried.map_err(|error| self.problems.push(error.into())).ok()
     }
 
-    /// Adds the mistake in the value of a key, and how to correct it.
+    /// Records an error in the value of an option.
     fn refuse(&mut self, key: &str, message: impl Display) {
         self.problems
             .push(StartError::wrong(format!("{key}: {message}")));
@@ -113,10 +114,10 @@ impl Report {
 }
 
 impl Config {
-    /// Reads the configuration as [`examine`](Self::examine) does. Returns it, and warnings for the user.
+    /// Loads the configuration like [`examine`](Self::examine), but fails on the first error. Returns it with any warnings.
     ///
     /// # Errors
-    /// A file cannot be read or is wrong, or the settings contradict each other.
+    /// A file is unreadable or invalid, or options conflict.
     pub fn load(
         command_line: Settings,
         files: &[PathBuf],
@@ -134,9 +135,9 @@ impl Config {
         }
     }
 
-    /// Reads `files` in order (of a directory every `*.json` file, by name), then adds the settings of the command line. A
-    /// file may be a pipe, such as a shell's `<(command)`; this waits up to a minute until the writer closes it. Continues
-    /// after the first problem: invalid values are replaced by their defaults.
+    /// Reads `files` in order (for a directory, its `*.json` files in alphabetical order), then applies the flags. A file
+    /// can be a pipe, such as a shell's `<(command)`, which is read until the writer closes it. Collects all errors,
+    /// replacing invalid values with their defaults.
     pub fn examine(command_line: Settings, files: &[PathBuf], pipes: Pipes) -> (Self, Report) {
         let mut report = Report::default();
         let mut given = files::read(files, &command_line, pipes, &mut report);
@@ -212,7 +213,7 @@ impl Config {
         }
     }
 
-    /// Sets the fields that several keys make up.
+    /// Sets the fields that are derived from several options.
     fn complete(&mut self, report: &mut Report) {
         if let Some(role) = &self.role {
             report.warn(format!(
@@ -244,8 +245,8 @@ impl Config {
         }
     }
 
-    /// Forgets the encryption key, as the cluster may remove it while this configuration is kept. Its hash remains, which tells
-    /// whether another configuration has the same one.
+    /// Drops the encryption key from memory, since the cluster may rotate it out while this configuration is in use. A hash
+    /// is kept so that a reload can detect a change.
     pub(super) fn forget_key(&mut self, hasher: &RandomState) {
         self.encrypt_key = None;
         if let Some(key) = self.settings.text("encrypt_key") {
@@ -254,7 +255,7 @@ impl Config {
         }
     }
 
-    /// The server of names, without its sockets.
+    /// Builds the sans-I/O DNS server.
     #[cfg(feature = "dns")]
     pub(super) fn dns(&self) -> Result<crate::dns::Dns, crate::model::InvalidField> {
         use rand::{RngExt, SeedableRng, rngs::StdRng};
@@ -263,8 +264,8 @@ impl Config {
         crate::dns::Dns::new(&self.dns_domain, ttl, random)
     }
 
-    /// The node's tags after the configuration has changed to `to`; `None` if they stay the same. Tags from a tags file or from
-    /// RPC stay as they are: only those that differ between the configurations change.
+    /// Returns the node's tags after a reload to `to`, or `None` if they are unchanged. Only tags that differ between the
+    /// two configurations are touched, so tags from a tags file or RPC are preserved.
     pub(super) fn changed_tags(&self, to: &Self, now: &Tags) -> Option<Tags> {
         if self.tags_file.is_some() || self.tags == to.tags {
             return None;
@@ -278,7 +279,7 @@ impl Config {
         (tags != *now).then_some(tags)
     }
 
-    /// Checks settings that depend on each other.
+    /// Validates options that depend on each other.
     fn check(&self, report: &mut Report) {
         for (key, is_built) in [
             ("discover", cfg!(feature = "mdns")),
@@ -366,7 +367,7 @@ impl Config {
     }
 }
 
-/// Corrects values that Serf accepts but that can't work.
+/// Clamps values that Serf accepts but that cannot work.
 fn correct(settings: &mut Settings, report: &mut Report) {
     for key in [
         "query_response_size_limit",
@@ -400,15 +401,15 @@ fn is_valid_node_name(name: &str) -> bool {
     (1..=NODE_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(valid)
 }
 
-/// Reads a duration such as `500ms`, `30s` or `1h30m`.
+/// Parses a duration such as `500ms`, `30s` or `1h30m`.
 ///
 /// # Errors
-/// It is no duration, negative, or longer than Go's longest, 292 years.
+/// The input is malformed, negative, or longer than Go's maximum of 292 years.
 pub fn parse_duration(text: &str) -> Result<Duration, ValueError> {
     if text == "0" {
         return Ok(Duration::ZERO);
     }
-    // The parser knows more ways to write it than Serf.
+    // jiff accepts more formats than Go does.
     let is_short = text.chars().all(|char| "0123456789.hmsuµμn".contains(char));
     let parsed = SpanParser::new().parse_unsigned_duration(text).ok();
     parsed
@@ -417,7 +418,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, ValueError> {
         .ok_or_else(|| ValueError::Duration(text.to_owned()))
 }
 
-/// Writes a duration in the same form.
+/// Formats a duration in the syntax of [`parse_duration`].
 pub fn format_duration(time: Duration) -> String {
     let printer = SpanPrinter::new().designator(Designator::Compact);
     printer
@@ -438,7 +439,7 @@ fn log_level(name: &str) -> Result<Option<Level>, ValueError> {
         })
 }
 
-/// The address of the RPC server; `None` for `off`. A host of that name can be written with a port.
+/// Parses the RPC address. Returns `None` for `off`; a host named `off` needs an explicit port.
 fn rpc_addr(text: &str) -> Result<Option<RpcAddr>, AddrError> {
     let is_on = text != "off";
     is_on.then(|| RpcAddr::parse(text)).transpose()

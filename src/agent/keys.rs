@@ -1,10 +1,11 @@
-//! The encryption keys at the start, and the file that keeps them.
+//! Loads the encryption keyring at startup and reconciles it with `encrypt_key`.
 //!
-//! A cluster changes its keys while it runs (`keys -rotate`), and the configuration stays as it was. So `encrypt_key` only begins
-//! the keyring: what became of it is in a file, `keyring_file` or else one beside the snapshot. If the user changes `encrypt_key`
-//! afterwards, the new value counts again, unless the cluster has had and removed it: the file has the fingerprints of such keys.
+//! A cluster rotates its keys at runtime (`keys -rotate`) without changing the configuration, so `encrypt_key` only seeds
+//! the keyring. The current keyring is saved in `keyring_file`, or else next to the snapshot. If the user later changes
+//! `encrypt_key`, the new value takes effect, unless the cluster has already used and removed that key; the file keeps
+//! fingerprints of removed keys for this purpose.
 //!
-//! Without `encrypt_key`, a `keyring_file` must exist, as with Serf: a lost file must not end encryption.
+//! Without `encrypt_key`, the `keyring_file` must exist, as in Serf: losing the file must not silently disable encryption.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -19,7 +20,7 @@ use crate::gossip::codec::keyring::{Key, Keyring, KeyringError};
 use crate::node::files::{Access, regular_file, replace};
 use crate::reactor::bind;
 
-/// The keys with which the agent starts; `None` without encryption. Adds to `warnings` what the user may not expect.
+/// Returns the initial keyring, or `None` if encryption is off. Adds surprising outcomes to `warnings`.
 pub(super) fn keyring(
     config: &Config,
     warnings: &mut Vec<String>,
@@ -46,7 +47,7 @@ pub(super) fn keyring(
     Ok(Some(ring))
 }
 
-/// A warning for an agent without `encrypt_key` that has had a keyring beside its snapshot.
+/// Warns if there is a keyring next to the snapshot but `encrypt_key` is not set.
 fn warning_if_unused(config: &Config) -> Option<String> {
     let path = config.settings.keyring_of_snapshot()?;
     path.exists().then(|| {
@@ -81,8 +82,8 @@ fn resume(
     Ok(ring)
 }
 
-/// Has the file know the configured key, if it began with another one. Otherwise a return to that one would bring its old keys back.
-/// Returns the file, unless it can't be written.
+/// Saves the keyring if `encrypt_key` has changed it. Otherwise, reverting `encrypt_key` would revive the old keys. Returns
+/// the file's path, or `None` if it cannot be written.
 pub(super) fn keep(config: &Config, ring: &Keyring) -> Option<PathBuf> {
     let path = config.settings.keyring_path()?;
     if config.encrypt_key.is_none() {
@@ -128,7 +129,7 @@ fn read(path: &Path) -> Result<Keyring, StartError> {
         .map_err(|error| StartError::new(format!("keyring_file {shown}: {error}"), &error))
 }
 
-/// How root gives a file to this user, if it lies in the user's folder and is another's, as after a start by hand.
+/// Returns a `chown` command if this user owns the directory but not the file, as happens after running the agent as root.
 fn command_to_own(path: &Path) -> Option<String> {
     let folder = path.parent()?;
     let is_ours =

@@ -1,4 +1,4 @@
-//! The daemon around the protocol cores: configuration, log, process and files.
+//! The daemon that wraps the protocol cores: configuration, logging, process lifecycle and files.
 
 use std::error::Error;
 use std::{fmt, io};
@@ -22,18 +22,18 @@ pub mod serf_config;
 pub mod syslog;
 mod systemd;
 
-/// Why the agent did not start, or ended, in words for the user.
+/// An error that prevents the agent from starting or makes it exit, formatted for the user.
 #[derive(Debug)]
 pub struct StartError {
     text: String,
-    /// The system's answer; `None` if the configuration is wrong.
+    /// The kind of the underlying I/O error, or `None` for an invalid configuration.
     cause: Option<io::ErrorKind>,
-    /// The flag of the address on which the agent can't listen, if that is the reason.
+    /// The address flag, if the agent failed to listen on that address.
     flag: Option<&'static str>,
 }
 
 impl StartError {
-    /// An error with the cause that is among the sources of `error`.
+    /// Creates an error whose cause is the first I/O error in the source chain of `error`.
     fn new(text: impl Into<String>, error: &(dyn Error + 'static)) -> Self {
         let mut errors = std::iter::successors(Some(error), |&error| error.source());
         let cause = errors.find_map(|error| error.downcast_ref::<io::Error>());
@@ -44,7 +44,7 @@ impl StartError {
         }
     }
 
-    /// The error of a wrong configuration.
+    /// Creates an error for an invalid configuration.
     const fn wrong(text: String) -> Self {
         Self {
             text,
@@ -53,7 +53,7 @@ impl StartError {
         }
     }
 
-    /// The agent can't listen on the address that a flag sets.
+    /// Creates an error for a failure to listen on the address that `flag` sets.
     fn cannot_listen(flag: &'static str, error: &(dyn Error + 'static)) -> Self {
         let flag_and_error = Self::new(format!("-{flag}: {error}"), error);
         Self {
@@ -62,21 +62,20 @@ impl StartError {
         }
     }
 
-    /// The first of several errors.
+    /// Notes that there are `more` errors after this one.
     fn and(mut self, more: usize) -> Self {
         let text = format!(" (and {more} more; run with -check to list all errors)");
         self.text.push_str(&text);
         self
     }
 
-    /// The flag of the address that is in use already, if that is the reason.
+    /// Returns the address flag if the error is that its address is in use.
     pub fn taken_flag(&self) -> Option<&'static str> {
         let is_taken = self.cause == Some(io::ErrorKind::AddrInUse);
         self.flag.filter(|_| is_taken)
     }
 
-    /// Whether the cause lies in the machine's present state, so that it may be gone by the next start, and not in the
-    /// configuration.
+    /// Whether the error depends on the current state of the host rather than on the configuration, and so may be transient.
     pub const fn may_change(&self) -> bool {
         self.cause.is_some()
     }

@@ -29,7 +29,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
         Ok(Exit::Graceful) => Ok(()),
         Ok(Exit::Abrupt) => Err(CliError::Said),
         Err(error) => {
-            // The agent prints errors on standard output, as Serf's does.
+            // Like Serf, the agent prints startup errors to standard output.
             let text = with_hint(&format!("==> {error}"), listen_hint(&error));
             say_last(&printable::text(&text));
             Err(CliError::Said)
@@ -37,14 +37,14 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     }
 }
 
-/// The configuration files, and the settings of the flags without those that are wrong.
+/// Returns the configuration paths and the settings from flags. Errors for invalid flags are added to `wrong`.
 fn sources(arguments: &Arguments, wrong: &mut Vec<CliError>) -> (Vec<PathBuf>, Settings) {
     let files = arguments.texts(&["config-file", "config-dir"]);
     let files = files.into_iter().map(PathBuf::from).collect();
     (files, settings(arguments, wrong))
 }
 
-/// Prints the result of a check, and the flags that are wrong.
+/// Prints the result of `-check`, including errors for invalid flags.
 fn report(arguments: &Arguments, wrong: &[CliError], report: &Report) -> Result {
     for warning in arguments.warnings.iter().chain(&report.warnings) {
         print(&format!("warning: {warning}"));
@@ -56,7 +56,7 @@ fn report(arguments: &Arguments, wrong: &[CliError], report: &Report) -> Result 
     let texts = report.problems.iter().map(|error| {
         let mut text = format!("==> {error}");
         if error.may_change() {
-            // The error may end with a command to copy.
+            // Start a new line, because the error may end with a command to copy.
             text.push_str("\n    (this depends on the current state of the host)");
         }
         with_hint(&text, listen_hint(error))
@@ -65,14 +65,14 @@ fn report(arguments: &Arguments, wrong: &[CliError], report: &Report) -> Result 
     fail(flags.chain(texts).collect::<Vec<_>>().join("\n"))
 }
 
-/// The hint for an agent whose RPC address is in use.
+/// Returns a hint if the RPC address is in use.
 fn listen_hint(error: &StartError) -> Option<&'static str> {
     (error.taken_flag() == Some("rpc-addr")).then_some(
         "an agent may already be running (try `{program} info`), or another process is using the port. Use -rpc-addr to choose a different address, or -rpc-addr=off to disable RPC",
     )
 }
 
-/// The settings that the flags make, without those that are wrong.
+/// Converts flags to settings. Errors for invalid flags are added to `wrong`.
 fn settings(arguments: &Arguments, wrong: &mut Vec<CliError>) -> Settings {
     let mut settings = Settings::default();
     for key in keys().filter(|key| !key.flag.is_empty()) {

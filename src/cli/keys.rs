@@ -1,4 +1,4 @@
-//! `keys` and `keygen`: manage the encryption keys of the cluster, and make new ones.
+//! `keys` and `keygen`: manage the cluster's encryption keys and generate new ones.
 
 use base64::Engine as _;
 use rand::RngExt;
@@ -13,7 +13,7 @@ use crate::client::Client;
 use crate::model::{KeyOperation, KeyReport, MemberStatus};
 use crate::reactor::system_random;
 
-/// The texts before an operation, after it, and if it fails.
+/// Returns the progress, success and failure messages of an operation.
 fn texts(operation: &KeyOperation) -> [String; 3] {
     let (doing, done) = match operation {
         KeyOperation::Install(_) => ("Installing key", "installed key"),
@@ -67,7 +67,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
             )));
         }
         rotate_keys(&mut client)?;
-        // A service that is stopped leaves, also for a reboot.
+        // A service also leaves when it is stopped for a reboot, so these members may come back.
         let (count, away) = with(&[MemberStatus::Leaving, MemberStatus::Left]);
         if count > 0 {
             print_error(&format!(
@@ -103,14 +103,14 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     Ok(())
 }
 
-/// Number of nodes that encrypt with this key. Serf's own agents do not tell.
+/// Counts the nodes that use `key` as their primary key. Serf agents do not report this.
 fn encrypting_with(report: &KeyReport, key: &str) -> u64 {
     let mut keys = report.primary_keys.iter();
     keys.find(|(primary, _)| primary == key)
         .map_or(0, |(_, count)| *count)
 }
 
-/// Has all members carry out an operation.
+/// Runs an operation on all members and prints the outcome.
 fn carry_out(client: &mut Client, operation: &KeyOperation) -> Result<KeyReport> {
     let [starting, done, failed] = texts(operation);
     print(&format!("==> {starting}"));
@@ -133,7 +133,7 @@ fn carry_out(client: &mut Client, operation: &KeyOperation) -> Result<KeyReport>
     fail(with_hint(&format!("\n{failed}: {error}"), hint))
 }
 
-/// Names the members that forget the keys when they are started again.
+/// Warns about members that lose key changes when they restart.
 fn tell_of_restarts(report: &KeyReport) {
     let (names, count) = (&report.forgetful, report.forgetful.len());
     if count > 0 {
@@ -145,13 +145,13 @@ fn tell_of_restarts(report: &KeyReport) {
     }
 }
 
-/// Number of members that can't tell whether they have a keyring file, as Serf's own agents.
+/// Counts the members that do not report whether they have a keyring file, such as Serf agents.
 fn unknown(report: &KeyReport) -> u64 {
     let told = report.kept + report.forgetful.len() as u64;
     report.responses.saturating_sub(told)
 }
 
-/// Replaces all keys by a new one. Whatever step fails, all members can still talk to each other.
+/// Replaces all keys with a new one. Whichever step fails, all members can still communicate.
 fn rotate_keys(client: &mut Client) -> Result {
     let mut report = carry_out(client, &KeyOperation::List)?;
     let new = generate();
@@ -167,7 +167,7 @@ fn rotate_keys(client: &mut Client) -> Result {
         let step = carry_out(client, &operation).and_then(|_| check(client, &new, is_used));
         report = match step {
             Err(CliError::Failed(text)) => {
-                // Members that use the new key would keep it, and the others could not read them any more.
+                // Once some members use the new key, removing it from the rest would partition the cluster.
                 let back = if is_used {
                     String::new()
                 } else {
@@ -197,10 +197,10 @@ fn rotate_keys(client: &mut Client) -> Result {
     Ok(())
 }
 
-/// Checks that every member has this key, or uses it, also those that have joined meanwhile.
+/// Verifies that all members, including any that joined in the meantime, have `key` or use it as their primary key.
 fn check(client: &mut Client, key: &str, in_use: bool) -> Result<KeyReport> {
     let report = carry_out(client, &KeyOperation::List)?;
-    // Serf's own agents do not tell clients which key is in use.
+    // Serf agents do not report the primary key to clients.
     let (count, verb) = if in_use && !report.primary_keys.is_empty() {
         (encrypting_with(&report, key), "use")
     } else {

@@ -1,11 +1,11 @@
-//! Manual pages: one of the program, and one of each command.
+//! Generates man pages: one for the binary and one for each command.
 //!
-//! Texts are plain here; [`escaped`] turns them into roff.
+//! The input is plain text, which [`escaped`] converts to roff.
 
 use super::spec::{COMMANDS, CommandSpec, DEFINITIONS, EXAMPLES, meaning};
 use crate::agent::config::KEY_GROUPS;
 
-/// Every page, with the name of its file.
+/// Returns the file name and content of each page.
 pub(super) fn pages() -> Vec<(String, String)> {
     let program = DEFINITIONS.first().map(|program| {
         let commands = COMMANDS.iter();
@@ -33,7 +33,7 @@ fn page(title: &str, command: &CommandSpec) -> String {
     let (name, capitals) = (escaped(title), escaped(title).to_uppercase());
     let (summary, usage) = (escaped(command.summary), escaped(&command.usage()));
     let version = env!("CARGO_PKG_VERSION");
-    // The program's own usage begins with its name.
+    // The usage line of the binary itself starts with its name.
     let usage = usage
         .strip_prefix("serfling")
         .unwrap_or(&usage)
@@ -58,7 +58,7 @@ fn page(title: &str, command: &CommandSpec) -> String {
         let keys = KEY_GROUPS.iter().flat_map(|group| group.keys);
         let keys = keys.map(|key| match key.flag {
             "" => (key.path, format!("{}.", meaning(key))),
-            // It has been explained before.
+            // The option is described under its flag.
             flag => (key.path, format!("See -{flag}.")),
         });
         text.push_str(&list("Configuration file options", keys));
@@ -81,7 +81,7 @@ fn list<T: AsRef<str>, E: AsRef<str>>(title: &str, items: impl Iterator<Item = (
     list
 }
 
-/// A text as roff takes it: nothing in it is a request, and dashes can be copied into a shell.
+/// Escapes text for roff, so that no line is taken for a request and dashes can be pasted into a shell.
 fn escaped(text: &str) -> String {
     let text = text
         .replace("{program}", "serfling")

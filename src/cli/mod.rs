@@ -1,12 +1,12 @@
-//! The command line: Serf's commands, flags, output and exit codes.
+//! The command-line interface, compatible with Serf's commands, flags, output and exit codes.
 //!
-//! A command is a definition in `commands.txt` and a function. `arguments` reads the command line according to the first, in
-//! Go's syntax; `spec`, `manual` and `completions` show it. Commands print through `output`, which escapes everything that
-//! could act on the terminal.
+//! Each command consists of a definition in `commands.txt` and a function. `arguments` parses the command line against the
+//! definition, using Go's flag syntax; `spec`, `manual` and `completions` render the definition for users. Commands print
+//! through `output`, which escapes terminal control characters.
 //!
-//! Differences on purpose: errors go to standard error, not to standard output, and the error is the last line except
-//! for a hint; `members -format=json` prints an empty list, not `null`, when no member matches; tags are ordered by name.
-//! `docs/compatibility.md` lists the others.
+//! Intentional differences from Serf: errors go to standard error, as the last line apart from a hint; `members
+//! -format=json` prints an empty list instead of `null` when no member matches; and tags are sorted by name.
+//! `docs/compatibility.md` has the full list.
 
 mod agent;
 mod arguments;
@@ -49,43 +49,41 @@ use crate::util::printable;
 /// Serf's exit code for an unknown command.
 const UNKNOWN_COMMAND: u8 = 127;
 
-/// Why a command failed. The exit code is 1, unless there is another.
+/// A command failure. The exit code is 1 unless the variant specifies another.
 #[derive(Debug, thiserror::Error)]
 enum CliError {
-    /// The arguments are wrong. The command's usage is printed before this.
+    /// Invalid arguments. The command's usage line is printed before the message.
     #[error("{0}")]
     Usage(String),
-    /// Any other failure, in words for the user.
+    /// Any other failure, with a message for the user.
     #[error("{0}")]
     Failed(String),
-    /// The agent can't do what the command is for.
+    /// An RPC call failed.
     #[error(transparent)]
     Client(#[from] ClientError),
-    /// The output has said it already.
+    /// The failure has already been printed.
     #[error("")]
     Said,
-    /// Nothing failed, but the result is for scripts too: this exit code.
+    /// The command succeeded, but reports its result to scripts through this exit code.
     #[error("")]
     Code(u8),
 }
 
-/// The error of wrong arguments.
+/// Returns a usage error.
 fn wrong<T>(text: impl Into<String>) -> Result<T> {
     Err(CliError::Usage(text.into()))
 }
 
-/// The error of any other failure.
+/// Returns a general failure.
 fn fail<T>(text: impl Into<String>) -> Result<T> {
     Err(CliError::Failed(text.into()))
 }
 
-/// The result of a command, or of a part of it.
 type Result<T = (), E = CliError> = std::result::Result<T, E>;
 
 type Run = fn(&Arguments) -> Result;
 
-/// The function of a command, and how the error begins if the agent does not do what it asks for. `None` if this build does
-/// not have the command.
+/// Returns a command's function and the prefix for its RPC errors, or `None` if the command is not in this build.
 fn function_of(name: &str) -> Option<(Run, &'static str)> {
     let function: (Run, &str) = match name {
         "agent" => (agent::run, "Error"),
@@ -116,7 +114,7 @@ fn function_of(name: &str) -> Option<(Run, &'static str)> {
     Some(function)
 }
 
-/// Words under which people look for a command, which do not resemble its name.
+/// Synonyms that users try as commands, with the commands to suggest.
 const OTHER_WORDS: &[(&[&str], &[&str])] = &[
     (&["status", "show", "state"], &["members", "info"]),
     (
@@ -167,7 +165,7 @@ pub fn program() -> Option<&'static CommandSpec> {
     spec::DEFINITIONS.first()
 }
 
-/// Runs the program with the arguments of the process.
+/// Runs the CLI with the arguments of the current process.
 pub fn main() -> ExitCode {
     let code = run();
     match output::unwritten() {
@@ -181,8 +179,8 @@ pub fn main() -> ExitCode {
 
 fn run() -> ExitCode {
     let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
-    // Serf accepts these flags anywhere, even among a command's arguments. Those of `completions` are the words of
-    // another command line.
+    // Serf accepts these flags anywhere, even among a command's arguments. `completions` is exempt, because its arguments
+    // are the command line being completed.
     let is_version = |argument: &OsString| argument == "-v" || argument == "--version";
     if arguments.iter().any(is_version) && arguments.iter().all(|word| word != "completions") {
         info::show_version();
@@ -239,7 +237,7 @@ fn run_command(command: &'static CommandSpec, arguments: &[OsString]) -> ExitCod
             return ExitCode::SUCCESS;
         }
         Ok(Parsed::Arguments(arguments)) => {
-            // A service shows its warnings in its log.
+            // The agent writes its warnings to its log instead.
             for warning in arguments.warnings.iter().filter(|_| !command.is_service()) {
                 print_error(&format!("Warning: {warning}"));
             }

@@ -1,19 +1,19 @@
-//! Reads the definitions of commands in `commands.txt`, and prints help.
+//! Parses the command definitions in `commands.txt` and renders help.
 
 use std::sync::LazyLock;
 
 use super::texts::fill;
 use crate::agent::config::{KEY_GROUPS, Key, ValueKind};
 
-/// Longest line of help, in characters, unless a single word is longer.
+/// Maximum width of a help line, in characters. A single long word can exceed it.
 const WIDTH: usize = 80;
-/// Column in which the texts of flags begin.
+/// The column at which flag descriptions start.
 const FLAG_TEXT_AT: usize = 28;
-/// The flags that select the agent, of all commands but [`WITHOUT_AGENT`].
+/// The connection flags, shared by all commands except [`WITHOUT_AGENT`].
 const RPC_FLAGS: &str = "Connection flags
 -rpc-addr=ADDRESS | RPC address of the agent: host:port or unix:/path. The default is $SERF_RPC_ADDR or 127.0.0.1:7373
 -rpc-auth=TOKEN | RPC auth token. Prefer $SERF_RPC_AUTH, because command lines are visible to other users";
-/// The flags of a service that most users need. Help shows them first.
+/// The most commonly used agent flags, which help lists first.
 const MOST_USED: [&str; 10] = [
     "config-dir",
     "node",
@@ -28,73 +28,72 @@ const MOST_USED: [&str; 10] = [
 ];
 /// The title of the list of examples.
 pub(super) const EXAMPLES: &str = "Examples";
-/// Commands that talk to no agent.
+/// Commands that do not connect to an agent.
 const WITHOUT_AGENT: [&str; 5] = ["agent", "completions", "keygen", "serfling", "version"];
 
-/// Every command that this build has, ordered by name. The first definition is that of the program.
+/// The commands in this build, sorted by name.
 pub(super) static COMMANDS: LazyLock<Vec<CommandSpec>> = LazyLock::new(|| {
     let commands = DEFINITIONS.iter().skip(1);
     let built = commands.filter(|command| super::function_of(command.name).is_some());
     built.copied().collect()
 });
 
-/// The program and all its commands.
+/// All definitions. The first one describes the binary itself.
 pub(super) static DEFINITIONS: LazyLock<Vec<CommandSpec>> = LazyLock::new(|| {
     let commands = include_str!("commands.txt").split("\n# ").skip(1);
     commands.filter_map(CommandSpec::parse).collect()
 });
 
-/// Terms, each with its explanation.
+/// The items of a list, as pairs of term and description.
 pub(super) type Items = Vec<(&'static str, &'static str)>;
 
-/// A command of the program.
+/// The definition of a command.
 #[derive(Debug, Clone, Copy)]
 pub struct CommandSpec {
-    /// Its name, the first word of the command line.
+    /// The command name.
     pub name: &'static str,
     /// The arguments after the flags.
     pub words: Words,
-    /// Its effect, in one line without a full stop.
+    /// A one-line summary without a final period.
     pub summary: &'static str,
-    /// Paragraphs and lists, with empty lines between them.
+    /// Paragraphs and lists, separated by blank lines.
     text: &'static str,
 }
 
-/// The arguments that a command takes after its flags.
+/// The positional arguments that a command accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Words {
-    /// None. Additional arguments are ignored with a warning, as long as the result is what their author means:
-    /// Serf ignores them too.
+    /// None. Extra arguments are ignored, as in Serf, but cause a warning.
     None,
-    /// None, and additional arguments are refused, because the command changes something. This is the right form.
+    /// None. Extra arguments are rejected because the command changes state. Holds advice on the correct usage.
     Refused(&'static str),
     /// The command ignores all arguments, even flags.
     Unchecked,
-    /// These, as help shows them.
+    /// The arguments as shown in the usage line.
     Named(&'static str),
 }
 
-/// Flags under a heading of help.
+/// A help heading and its flags.
 type FlagGroup = (&'static str, Vec<FlagSpec>);
 
-/// A flag.
+/// The definition of a flag.
 #[derive(Debug, Clone)]
 pub struct FlagSpec {
-    /// Its name, without dashes.
+    /// The flag name, without dashes.
     pub name: &'static str,
-    /// The placeholder for its value in help. That of a switch is empty, or `false` if it is on without the flag.
+    /// The value placeholder shown in help. For a boolean flag it is empty, or `false` if the flag defaults to true.
     pub value: &'static str,
-    /// The type of its value. If the flag is given several times, the last one counts, or for a list or map all.
+    /// The value type. If the flag is repeated, lists and maps accumulate; otherwise the last value wins.
     pub kind: ValueKind,
-    /// Whether the value may contain other bytes than UTF-8, in the form of [`lossless`](crate::util::lossless): names and tags of
-    /// nodes, and expressions for them. The agent checks them.
+    /// Whether the value may be invalid UTF-8, encoded with [`lossless`](crate::util::lossless). This applies to node names,
+    /// tags and regular expressions for them, which the agent validates.
     pub(super) takes_any_bytes: bool,
-    /// Its effect, in the form that [`syntax`](Self::syntax) shows.
+    /// Describes the effect of the form that [`syntax`](Self::syntax) returns.
     pub help: String,
 }
 
 impl CommandSpec {
-    /// Reads a definition, without the marker at its beginning.
+    /// Parses a definition, without its leading `# `.
     pub(super) fn parse(definition: &'static str) -> Option<Self> {
         let (head, text) = definition.split_once('\n')?;
         let (usage, summary) = head.split_once(" | ")?;
@@ -113,8 +112,8 @@ impl CommandSpec {
         })
     }
 
-    /// Whether the command is a service. A service has a flag for most keys of the configuration. It starts with all arguments
-    /// that Serf accepts, and warns of odd ones; other commands refuse arguments that can't be meant.
+    /// Whether the command is the long-running agent. The agent has a flag for most configuration options, and it starts
+    /// with any arguments that Serf accepts, warning about suspicious ones. Other commands reject such arguments.
     pub fn is_service(&self) -> bool {
         self.name == "agent"
     }
@@ -125,18 +124,18 @@ impl CommandSpec {
             .map(|block| block.trim_matches('\n'))
     }
 
-    /// The paragraphs of its explanation.
+    /// Returns the paragraphs of the description.
     pub fn paragraphs(&self) -> impl Iterator<Item = &'static str> {
         self.blocks().filter(|block| list_of(block).is_none())
     }
 
-    /// Its lists apart from flags, with their titles.
+    /// Returns the titled lists other than flags.
     pub fn lists(&self) -> impl Iterator<Item = (&'static str, Items)> {
         let lists = self.blocks().filter_map(list_of);
         lists.filter(|list| !is_of_flags(list))
     }
 
-    /// Its flags, in the order in which help shows them.
+    /// Returns the flags, grouped and ordered as in help.
     pub fn groups(&self) -> Vec<FlagGroup> {
         let keys = if self.is_service() { KEY_GROUPS } else { &[] };
         let of_keys = keys.iter().map(|group| {
@@ -164,18 +163,18 @@ impl CommandSpec {
         groups
     }
 
-    /// Every flag of all groups.
+    /// Returns all flags.
     pub fn all_flags(&self) -> impl Iterator<Item = FlagSpec> {
         self.groups().into_iter().flat_map(|(_, flags)| flags)
     }
 
-    /// Typical command lines, without the program's name, and their effects in a sentence.
+    /// Returns example command lines, without the binary name, and their descriptions.
     pub fn examples(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
         let examples = self.lists().filter(|(title, _)| *title == EXAMPLES);
         examples.flat_map(|(_, examples)| examples)
     }
 
-    /// The general form of the command line, without the program's name, such as `event [flags] NAME [PAYLOAD]`.
+    /// Returns the usage line without the binary name, such as `event [flags] NAME [PAYLOAD]`.
     pub fn usage(&self) -> String {
         let has_flags = !self.groups().is_empty();
         let flags = if has_flags { " [flags]" } else { "" };
@@ -186,7 +185,7 @@ impl CommandSpec {
     }
 }
 
-/// Reads a list: a title, then a term and its explanation in each line. `None` for a paragraph.
+/// Parses a block as a title followed by one `TERM | DESCRIPTION` item per line. Returns `None` for a paragraph.
 fn list_of(block: &'static str) -> Option<(&'static str, Items)> {
     let (title, items) = block.split_once('\n')?;
     let items = items.lines().map(|item| item.split_once(" | "));
@@ -197,7 +196,7 @@ fn is_of_flags((_, items): &(&str, Items)) -> bool {
     items.iter().all(|(term, _)| term.starts_with('-'))
 }
 
-/// The explanation of a key, with its default. That of a switch follows from the flag.
+/// Returns an option's description and default. Boolean flags omit the default, which their name implies.
 pub(super) fn meaning(key: &Key) -> String {
     let default = match key.default {
         "" => key.unset,
@@ -211,7 +210,7 @@ pub(super) fn meaning(key: &Key) -> String {
 }
 
 impl FlagSpec {
-    /// The flag of a key. If the key is on by default, it switches it off.
+    /// Builds the flag for an option. If the option defaults to true, the flag disables it.
     fn of_key(key: &Key) -> Self {
         let help = match meaning(key).split_at_checked(1) {
             Some((first, rest)) if key.default == "true" => {
@@ -228,13 +227,13 @@ impl FlagSpec {
         }
     }
 
-    /// Reads an item of a list.
+    /// Parses a list item.
     fn parse((syntax, help): (&'static str, &'static str)) -> Option<Self> {
         let syntax = syntax.strip_prefix('-')?;
         let in_any_bytes = syntax.strip_suffix(" in any bytes");
         let syntax = in_any_bytes.unwrap_or(syntax);
         let (name, value) = syntax.split_once('=').unwrap_or((syntax, ""));
-        // In `commands.txt` a placeholder has one of these forms.
+        // The placeholder determines the type; see the top of `commands.txt`.
         let kind = match value {
             "" | "false" => ValueKind::Switch,
             "N" | "BYTES" => ValueKind::Number,
@@ -252,7 +251,7 @@ impl FlagSpec {
         })
     }
 
-    /// The flag as a user writes it to get something else than the default.
+    /// Returns the flag as a user writes it to change the default.
     pub fn syntax(&self) -> String {
         match self.value.trim_end_matches("...") {
             "" => format!("-{}", self.name),
@@ -260,20 +259,20 @@ impl FlagSpec {
         }
     }
 
-    /// Its effect, and whether it may be repeated, in full sentences.
+    /// Returns the full description, including whether the flag can be repeated.
     pub fn description(&self) -> String {
         let is_repeated = self.value.ends_with("...");
         let more = is_repeated.then_some(" Can be specified multiple times.");
         format!("{}.{}", self.help, more.unwrap_or_default())
     }
 
-    /// Whether the flag is a switch, which takes no separate value.
+    /// Whether this is a boolean flag, which never consumes the next argument.
     pub fn is_switch(&self) -> bool {
         self.kind == ValueKind::Switch
     }
 }
 
-/// All commands, one per line.
+/// Renders the list of commands.
 pub(super) fn overview() -> String {
     let mut text =
         "Usage: {program} [--version] [--help] <command> [<args>]\n\nAvailable commands are:"
@@ -285,12 +284,12 @@ pub(super) fn overview() -> String {
     fill(&text)
 }
 
-/// A command's usage line.
+/// Renders a command's usage line.
 pub(super) fn usage(spec: &CommandSpec) -> String {
     fill(&format!("Usage: {{program}} {}", spec.usage()))
 }
 
-/// The whole help of a command.
+/// Renders a command's full help.
 pub(super) fn page(spec: &CommandSpec) -> String {
     let mut text = usage(spec);
     for paragraph in spec.paragraphs() {
@@ -334,7 +333,7 @@ fn flag_entry(flag: &FlagSpec) -> String {
     }
 }
 
-/// Wraps a text at this many characters.
+/// Wraps text to `width` characters.
 fn wrapped(text: &str, width: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split_whitespace() {
@@ -386,7 +385,7 @@ mod tests {
         }
     }
 
-    /// Every command line in the help texts can be typed.
+    /// Every flag and example shown in help must parse.
     #[test]
     fn the_syntax_that_is_shown_is_taken() {
         let check = |spec, line: Vec<OsString>| match parse(spec, &line) {

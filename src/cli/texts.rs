@@ -1,7 +1,6 @@
-//! Texts that all commands share: the name under which the program was called, errors, hints and suggestions.
+//! Message helpers shared by all commands: the binary name, error prefixes, hints and suggestions.
 //!
-//! A link named `serf` replaces Serf's program for scripts. Called by that name, the program prints the texts
-//! that they expect.
+//! A link named `serf` lets scripts use serfling in place of Serf. When invoked through it, messages use that name.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -9,7 +8,7 @@ use std::path::Path;
 use super::CliError;
 use crate::agent::config::similar;
 
-/// The name under which the program was called: `serf` or `serfling`.
+/// Returns the name that the binary was invoked as: `serf` or `serfling`.
 pub(super) fn program() -> &'static str {
     program_of(&std::env::args_os().next().unwrap_or_default())
 }
@@ -22,17 +21,17 @@ fn program_of(called: &OsStr) -> &'static str {
     }
 }
 
-/// Replaces `{program}` in a text by the program's name.
+/// Replaces `{program}` with the binary name.
 pub(super) fn fill(text: &str) -> String {
     text.replace("{program}", program())
 }
 
-/// Turns an error of a call into one of the command: `what` failed.
+/// Returns a function that converts an error into a command failure prefixed with `what`.
 pub(super) fn failed<E: std::fmt::Display>(what: &str) -> impl Fn(E) -> CliError {
     move |error| CliError::Failed(format!("{what}: {error}"))
 }
 
-/// Adds the hint, if there is one, below the text.
+/// Appends the hint, if any, on a new line.
 pub(super) fn with_hint(text: &str, hint: Option<&str>) -> String {
     match hint {
         Some(hint) => format!("{text}\nHint: {}", fill(hint)),
@@ -40,12 +39,12 @@ pub(super) fn with_hint(text: &str, hint: Option<&str>) -> String {
     }
 }
 
-/// The names like an unknown one, as a question, or other advice if there are none.
+/// Suggests the names that are similar to `unknown`, or returns `otherwise` if there are none.
 pub(super) fn similar_to(unknown: &str, names: &[&str], otherwise: &str) -> String {
     did_you_mean(&similar(unknown, names), otherwise)
 }
 
-/// The names as a question, or other advice if there are none.
+/// Formats `names` as a suggestion, or returns `otherwise` if there are none.
 pub(super) fn did_you_mean(names: &[&str], otherwise: &str) -> String {
     match names {
         [] => otherwise.to_owned(),

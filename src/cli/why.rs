@@ -1,8 +1,8 @@
-//! `why`: says why a member failed, left or is in trouble, from what all members remember. Without a name it explains all that
-//! have failed.
+//! `why`: diagnoses why a member failed, left or is unhealthy, by querying every member's journal. Without a name, it
+//! diagnoses all failed members.
 //!
-//! The first lines are the verdict and what to check; the evidence follows in the order of time. Members tell ages, so their clocks
-//! need not agree: the times are those of this machine.
+//! The output starts with the verdict and advice, followed by a timeline of the evidence. Members report ages instead of
+//! timestamps, so their clocks need not be synchronized; times are shown in the local clock.
 
 mod evidence;
 mod report;
@@ -25,7 +25,7 @@ use crate::model::{Member, MemberStatus, QueryRequest};
 use crate::serf::why::{Account, PING_QUERY, question};
 use crate::util::printable::quoted;
 
-/// An answer may arrive so much later than the acknowledgement of the same member.
+/// How long to wait for responses once all members have acknowledged the query.
 const LATER: Duration = Duration::from_millis(100);
 
 pub(super) fn run(arguments: &Arguments) -> Result {
@@ -55,7 +55,8 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     Ok(())
 }
 
-/// Explains all members that have failed, or have not come back since the agent started, without the evidence. Those with the same cause are one group. Returns whether there are any.
+/// Diagnoses all members that have failed or have not rejoined since the agent started. Omits the evidence, and groups
+/// members by cause. Returns whether there were any such members.
 fn explain_failed(client: &mut Client, members: &[Member], format: Format) -> Result<bool> {
     let missing = missing(client)?;
     let failed = members
@@ -99,7 +100,7 @@ fn explain_failed(client: &mut Client, members: &[Member], format: Format) -> Re
     Ok(true)
 }
 
-/// Asks all members about this one; `None` if nobody remembers it.
+/// Diagnoses one member. Returns `None` if no member has a record of it.
 fn explain(client: &mut Client, name: &str, members: &[Member]) -> Result<Option<Report>> {
     let answers = collect(client, name, members)?.into_iter();
     let accounts = answers.filter_map(|answer| {
@@ -116,15 +117,15 @@ fn explain(client: &mut Client, name: &str, members: &[Member]) -> Result<Option
     Ok((is_member || accounts.iter().any(is_known)).then(report))
 }
 
-/// What a member answered.
+/// A member's response to the query.
 struct Answer {
     from: String,
     payload: Vec<u8>,
-    /// How long ago it arrived. Where packets get lost, some answers come seconds after others.
+    /// Time since the response arrived. With packet loss, responses can arrive seconds apart.
     age: Duration,
 }
 
-/// Asks all members what they remember of this one, or of all that have failed if there is no name.
+/// Queries all members for their records of `name`, or of all failed members if `name` is empty.
 fn collect(client: &mut Client, name: &str, members: &[Member]) -> Result<Vec<Answer>> {
     let alive = members.iter().filter(|it| it.status == MemberStatus::Alive);
     let alive: BTreeSet<&str> = alive.map(|member| &*member.name).collect();
@@ -132,7 +133,7 @@ fn collect(client: &mut Client, name: &str, members: &[Member]) -> Result<Vec<An
         name: PING_QUERY.to_owned(),
         payload: Some(question(name)),
         request_ack: true,
-        // Other members relay each answer too: the direct way may be the one that is broken.
+        // Relay the responses, because the direct path may be the broken one.
         relay_factor: 2,
         ..QueryRequest::default()
     };
@@ -146,7 +147,7 @@ fn collect(client: &mut Client, name: &str, members: &[Member]) -> Result<Vec<An
         progress.show(&format!("{heard} of {all} members have responded"));
         let is_heard = |name: &&str| answers.responses.contains_key(*name);
         let is_there = |name: &&str| answers.acks.contains_key(*name);
-        // The agent's own answer comes first. If it reaches nobody, there is nothing to wait for.
+        // The local agent responds first. If it is isolated, no other response will arrive.
         let is_alone = reply.is_some_and(reaches_nobody);
         if complete.is_some() || is_alone || alive.iter().all(is_there) {
             let since = *complete.get_or_insert_with(Instant::now);
@@ -172,7 +173,7 @@ fn collect(client: &mut Client, name: &str, members: &[Member]) -> Result<Vec<An
     Ok(answers.collect())
 }
 
-/// Whether the member that sends this answer reaches nobody else.
+/// Whether the reply is from a member that cannot reach any other.
 fn reaches_nobody(reply: &QueryReply) -> bool {
     let QueryReply::Response { from, payload } = reply else {
         return false;
@@ -183,7 +184,7 @@ fn reaches_nobody(reply: &QueryReply) -> bool {
     accounts.any(|account| account.is_alone_since().is_some())
 }
 
-/// No member knows this name. If the agent refuses packets of others, the node may be among these.
+/// Reports that no member knows `name`. If the agent is rejecting gossip, the hint lists the rejected sources.
 fn unknown(client: &mut Client, name: &str, members: &[Member]) -> Result {
     let stats = client.stats()?;
     let refused = stats.get("refused").into_iter().flatten();

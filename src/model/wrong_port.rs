@@ -33,7 +33,7 @@ struct Request<'a> {
     seq: u64,
 }
 
-/// The header of its answer.
+/// The header of an RPC response.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Answer<'a> {
@@ -41,7 +41,7 @@ struct Answer<'a> {
     seq: u64,
 }
 
-/// What an RPC client gets on a port that serves something else, `here`, if these first bytes are its handshake.
+/// If the bytes are an RPC handshake, returns an error response saying that this is the `here` port and RPC is at `rpc`.
 pub(crate) fn no_rpc(bytes: &[u8], here: &str, rpc: &str) -> Option<Vec<u8>> {
     let request = msgpack::decode::<Request<'_>>(bytes).ok()?;
     let mut answer = Vec::new();

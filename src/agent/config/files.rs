@@ -1,15 +1,14 @@
-//! Reads configuration files, directories of them, and pipes: a shell's `<(command)`, `command | … -config-file=/dev/stdin`,
-//! or a named pipe.
+//! Reads configuration from files, directories and pipes (a shell's `<(command)`, `/dev/stdin`, or a named pipe).
 //!
-//! The rules for JSON are Serf's (mapstructure's): keys match in any case, an unknown key is an error, null means
-//! "not set", fractions of whole numbers are cut off, and texts, numbers and booleans are not converted into each other.
-//! Errors name the line and the key.
+//! JSON is interpreted as in Serf, which uses mapstructure: option names are case-insensitive, unknown options are errors,
+//! null means "not set", fractions are truncated, and there is no conversion between strings, numbers and booleans. Errors
+//! include the line and the option.
 //!
-//! Only a starting agent reads pipes: a running one has clients to serve, and a pipe can't be read twice.
+//! Pipes are read only at startup, because a running agent must not block and a pipe cannot be read twice.
 //!
-//! Of a [folder](super::folder), the `*.json` files count. But what the agent itself writes there (`snapshot_path`, `keyring_file` and
-//! the like) is no configuration, whatever its name. A service that may not read a file, because there are keys in it, gets a copy from
-//! systemd (`LoadCredential=`), under the same name.
+//! In a [directory](super::folder), all `*.json` files are read except those that the agent itself writes, such as
+//! `snapshot_path` and `keyring_file`. If the service lacks permission to read a file with secrets, it reads the copy that
+//! systemd provides under the same name (`LoadCredential=`).
 
 use std::fmt;
 use std::fs::OpenOptions;
@@ -30,13 +29,13 @@ use crate::agent::StartError;
 use crate::node::files::regular_file;
 use crate::util::lossless;
 
-/// The variable in which systemd tells a service the folder with its copies.
+/// The environment variable that holds systemd's credentials directory.
 const COPIES: &str = "CREDENTIALS_DIRECTORY";
-/// The keys whose values are secret.
+/// Options whose values are secrets.
 const SECRETS: [&str; 2] = ["encrypt_key", "rpc_auth"];
-/// Longer words are not compared with the known ones.
+/// No suggestions are computed for words longer than this.
 const COMPARED_CHARS_MAX: usize = 64;
-/// Most mistakes that are told of each file, and most files that are named as not read.
+/// Maximum number of errors reported per file, and of warnings about ignored files.
 const MISTAKES_MAX: usize = 50;
 /// With more edits than this, a different word is more likely than a typo.
 const TYPO_EDITS_MAX: usize = 2;
@@ -48,14 +47,14 @@ const SIMILAR_MAX: usize = 3;
 pub enum Pipes {
     /// The pipe is read to its end.
     Read,
-    /// A pipe is an error, as a running agent can't wait for its writer.
+    /// A pipe is an error, because a running agent cannot wait for the writer.
     Refuse,
 }
 
-/// What a file says, and what is wrong with it.
+/// The settings and errors of one file.
 struct Source {
     path: PathBuf,
-    /// Whether it was found in a folder. Otherwise the user has named it.
+    /// Whether the file was found in a directory, as opposed to specified by the user.
     is_found: bool,
     settings: Settings,
     report: Report,
@@ -74,7 +73,7 @@ impl Source {
     }
 }
 
-/// Reads files in order, of a directory every `*.json` file by name, and merges them. `flags` may name files that the agent writes.
+/// Reads and merges files and directories in order. `flags` is used to recognize files that the agent writes.
 pub(super) fn read(
     paths: &[PathBuf],
     flags: &Settings,
@@ -122,14 +121,14 @@ pub(super) fn read(
             );
         }
     }
-    // Keyrings, tags and handlers may lie there too.
+    // The directory may also contain keyrings, tags files and event handlers.
     let uses = Uses::new(read.iter().chain(paths), [&merged, flags]);
     let unread = others.iter().filter_map(|entry| uses.warning_for(entry));
     report.warnings.extend(unread.take(MISTAKES_MAX));
     merged
 }
 
-/// Warns if a file, such as a backup, has another secret than the files before it.
+/// Warns if a file, such as a backup, overrides a secret from an earlier file.
 fn warn_of_replaced_secrets(before: &Settings, source: &Source, report: &mut Report) {
     for key in SECRETS {
         let both = before.text(key).zip(source.settings.text(key));
@@ -145,7 +144,7 @@ fn warn_of_replaced_secrets(before: &Settings, source: &Source, report: &mut Rep
 fn unreadable(path: &Path, error: &io::Error) -> StartError {
     let is_refused = error.kind() == io::ErrorKind::PermissionDenied;
     let advice = match std::env::var_os(COPIES) {
-        // Whoever has a strict umask has written a file that only root can read.
+        // The file was probably created by root with a strict umask.
         Some(_) if is_refused && path.is_file() => {
             let word = regular_file::shell_word(path);
             format!(
@@ -158,12 +157,12 @@ fn unreadable(path: &Path, error: &io::Error) -> StartError {
     StartError::wrong(format!("cannot read {}: {error}{advice}", path.display()))
 }
 
-/// Where systemd puts its copy of a file, if this is a service with any.
+/// Returns the path of systemd's copy of a file, if the agent runs as a service with credentials.
 fn copy_of(path: &Path) -> Option<PathBuf> {
     Some(Path::new(&std::env::var_os(COPIES)?).join(path.file_name()?))
 }
 
-/// A warning for a running service that has only the copy of a file, if the file has changed since.
+/// Warns if the service can read only systemd's copy of a file, and the original has changed since.
 fn warning_if_copy_is_old(path: &Path) -> Option<String> {
     let changed = |path: &Path| path.metadata().and_then(|it| it.modified()).ok();
     let is_old = changed(&copy_of(path)?)? < changed(path)? && regular_file::read(path).is_err();
@@ -171,7 +170,8 @@ fn warning_if_copy_is_old(path: &Path) -> Option<String> {
     is_old.then(|| format!("{path} has changed; restart the service to apply the change"))
 }
 
-/// A warning if every user can read a file with keys. A service could not read it either if they can't, unless it gets a copy.
+/// Warns if a file with secrets is world-readable. If systemd does not copy the file, restricting it would lock out the
+/// service, so the advice differs.
 fn warning_if_public(path: &Path) -> Option<String> {
     let warning = regular_file::warning_if_public(path)?;
     Some(match copy_of(path) {
@@ -183,7 +183,7 @@ fn warning_if_public(path: &Path) -> Option<String> {
     })
 }
 
-/// Reads a file, or the copy that systemd has made of it for a service that may not read it.
+/// Reads a file, falling back to systemd's copy if permission is denied.
 fn read_or_copy(path: &Path) -> io::Result<Vec<u8>> {
     let tried = regular_file::read(path);
     let is_refused = |error: &io::Error| error.kind() == io::ErrorKind::PermissionDenied;
@@ -206,7 +206,7 @@ fn read_file(path: &Path, pipes: Pipes, report: &mut Report) -> Settings {
             "it is a pipe (FIFO), which can only be read at startup, and only with -config-file",
         )),
     };
-    // There may be keys in it.
+    // The content may include secrets, so it is zeroized on drop.
     let bytes = bytes.map_err(|error| unreadable(path, &error));
     let bytes = Zeroizing::new(report.take(bytes).unwrap_or_else(|| b"{}".to_vec()));
     let settings = Settings::from_json(path, &bytes, report);
@@ -218,20 +218,20 @@ fn read_file(path: &Path, pipes: Pipes, report: &mut Report) -> Settings {
 
 /// Reads a pipe until its writer closes it.
 fn read_pipe(path: &Path) -> io::Result<Vec<u8>> {
-    // If the writer of an open pipe has gone, opening it would wait for another one.
+    // A blocking open would wait for a new writer if the original one has already exited.
     let file = regular_file::without_waiting(OpenOptions::new().read(true)).open(path)?;
     poll(&mut [PollFd::new(&file, PollFlags::IN)], None)?;
     fcntl_setfl(&file, OFlags::empty())?;
     regular_file::read_all(file)
 }
 
-/// The text of a file. As in Go, each byte that is no UTF-8, as in files in Latin-1, becomes U+FFFD.
+/// Decodes a file. As in Go, each byte that is not valid UTF-8 becomes U+FFFD.
 pub(in crate::agent) fn text_of(bytes: &[u8]) -> Zeroizing<String> {
     Zeroizing::new(lossless::shown(&lossless::from_bytes(bytes)).into_owned())
 }
 
 impl Settings {
-    /// Reads the text of a file, which the report calls `path`. Leaves out keys and values that a configuration can't have.
+    /// Parses the content of a file. Invalid options are skipped and reported under `path`.
     pub fn from_json(path: &Path, json: &[u8], report: &mut Report) -> Self {
         let mut settings = Self::default();
         let text = text_of(json);
@@ -255,7 +255,7 @@ impl Settings {
                     ));
                 }
                 settings.add("", &value, &mut |name, message| {
-                    // Each line takes a search through the text.
+                    // Finding the line number takes a linear search.
                     if mistakes.len() < MISTAKES_MAX {
                         mistakes.push((line_of(&text, name), message));
                     }
@@ -270,8 +270,8 @@ impl Settings {
         settings
     }
 
-    /// Adds an object of settings. `prefix` is its name with a dot; empty for the whole file. `refuse` gets the name of each wrong
-    /// key, and a message.
+    /// Adds the options in a JSON object. `prefix` is the object's name followed by a dot, or empty at the top level.
+    /// `refuse` is called with the name and the error of each invalid option.
     fn add(&mut self, prefix: &str, value: &Json, refuse: &mut impl FnMut(&str, FileError)) {
         let object = match value {
             Json::Null => return,
@@ -303,7 +303,7 @@ impl Settings {
     }
 }
 
-/// Finds the keys that an object has more than once. As in Serf, the last one counts, even if it is empty.
+/// Finds duplicate keys in an object. As in Serf, the last value wins even if it is empty.
 struct Repeated;
 
 impl<'de> Visitor<'de> for Repeated {
@@ -327,7 +327,7 @@ impl<'de> Visitor<'de> for Repeated {
     }
 }
 
-/// The line of a key in the text of a file, from 1.
+/// Returns the one-based line number of a JSON key.
 fn line_of(text: &str, name: &str) -> usize {
     let name = Json::from(name).to_string();
     let is_key = |at: &usize| {
@@ -339,10 +339,10 @@ fn line_of(text: &str, name: &str) -> usize {
     1 + before.unwrap_or_default().matches('\n').count()
 }
 
-/// The texts of a key's value, or of a part of it that is called `label`; none for null.
+/// Converts an option's JSON value, or an element of it, to strings. Null yields none. Errors refer to the value as `label`.
 fn texts(key: &Key, kind: ValueKind, label: &str, value: &Json) -> Result<Vec<String>, FileError> {
     let part = |label: String, value| texts(key, ValueKind::Text, &label, value);
-    // The value itself may be a key, so no error contains it.
+    // The value may be a secret, so errors do not include it.
     let expected = match (kind, value) {
         (_, Json::Null) => return Ok(Vec::new()),
         (ValueKind::Switch, Json::Bool(value)) => return Ok(vec![value.to_string()]),
@@ -353,7 +353,7 @@ fn texts(key: &Key, kind: ValueKind, label: &str, value: &Json) -> Result<Vec<St
             let option = label.to_owned();
             return time.map_err(|source| FileError::Value { option, source });
         }
-        // Serf cuts off the fraction. Below zero means "no limit" or "not set", as 0 does.
+        // Serf truncates fractions. Like 0, a negative number means "no limit" or "not set".
         #[expect(
             clippy::cast_possible_truncation,
             clippy::cast_sign_loss,
@@ -437,7 +437,7 @@ fn stem(name: &str) -> &str {
     }
 }
 
-/// The number of characters to insert, remove or replace to turn `a` into `b` (Levenshtein distance).
+/// Computes the Levenshtein distance.
 fn edit_distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().collect();
     let mut row: Vec<usize> = (0..=b.len()).collect();

@@ -1,20 +1,20 @@
-//! What lies in a folder of configuration files: which files are read, and which of the others are named in a warning.
+//! Scans a configuration directory: decides which files to read, and which ignored files to warn about.
 //!
-//! Every file is read whose name ends in `.json`, as in Serf, however the agent is started. There may be keys in any other, also in a
-//! hidden one or in a subfolder, so it is named unless it has a known use: the settings mention it, the agent writes it, or a tool such as
-//! git keeps it there.
+//! As in Serf, every file whose name ends in `.json` is read. Any other file, including hidden files and those in
+//! subdirectories, might contain an encryption key that the user expects to be loaded. Such a file causes a warning unless
+//! it has a known purpose: an option refers to it, the agent writes it, or it belongs to a tool such as git.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use super::Settings;
 
-/// The entries of a folder, in the order of their names.
+/// The entries of a directory, sorted by name.
 #[derive(Debug, Default)]
 pub(super) struct Entries {
     /// The configuration files.
     pub(super) read: Vec<PathBuf>,
-    /// Other files, and subfolders.
+    /// Other files and subdirectories.
     pub(super) others: Vec<PathBuf>,
 }
 
@@ -22,7 +22,7 @@ impl Entries {
     pub(super) fn of(folder: &Path) -> io::Result<Self> {
         let entries = folder.read_dir()?.map(|entry| Ok(entry?.path()));
         let mut paths = entries.collect::<io::Result<Vec<_>>>()?;
-        // Emacs locks a file with a link of such a name.
+        // Skip Emacs lock files.
         paths.retain(|path| !name_of(path).starts_with(b".#"));
         paths.sort_unstable();
         // Follow links: mounted configuration often consists of links to files, next to links to directories.
@@ -37,7 +37,7 @@ fn name_of(path: &Path) -> &[u8] {
     path.file_name().unwrap_or_default().as_encoded_bytes()
 }
 
-/// Whether this is one of the entries that a file system, git, Kubernetes or vi make, or an empty hidden one that keeps a folder.
+/// Whether an entry belongs to the file system, git, Kubernetes or vi, or is an empty placeholder such as `.keep`.
 fn belongs_to_a_tool(path: &Path) -> bool {
     match name_of(path) {
         b"lost+found" | b".git" | b".gitignore" | b".gitattributes" => true,
@@ -48,9 +48,9 @@ fn belongs_to_a_tool(path: &Path) -> bool {
     }
 }
 
-/// The uses that a file may have.
+/// Decides whether a file has a known purpose.
 pub(super) struct Uses<'a> {
-    /// The files and folders that were read, without links.
+    /// Canonical paths of the files and directories that were read.
     read: Vec<PathBuf>,
     settings: [&'a Settings; 2],
 }
@@ -65,7 +65,7 @@ impl<'a> Uses<'a> {
     }
 
     fn include(&self, path: &Path) -> bool {
-        // Beside a snapshot lie its keyring, and the copy that Serf's agent writes to compact it.
+        // Next to a snapshot, expect its keyring and Serf's temporary compaction file.
         let is_beside = |ending| ending == "keyring" || ending == "compact";
         let is_beside = path.extension().is_some_and(is_beside);
         let snapshot = path.with_extension("");
@@ -78,7 +78,8 @@ impl<'a> Uses<'a> {
             || path.canonicalize().is_ok_and(|it| self.read.contains(&it))
     }
 
-    /// The warning for one of the [other](Entries::others) entries, unless it has a use. Of a subfolder, one file is named.
+    /// Returns the warning for an [ignored](Entries::others) entry, unless it has a known purpose. For a subdirectory, the
+    /// warning mentions one file.
     pub(super) fn warning_for(&self, entry: &Path) -> Option<String> {
         let is_used = self.include(entry);
         if !entry.is_dir() {
@@ -90,7 +91,7 @@ impl<'a> Uses<'a> {
             let entry = entry.display();
             return (!is_used).then(|| format!("{entry} is ignored because it is a subdirectory"));
         };
-        // In a folder of handlers, only what looks like configuration is odd.
+        // In a directory of event handlers, warn only about files that look like configuration.
         let others = inside.others.iter().filter(|_| !is_used);
         let mut files = inside.read.iter().chain(others);
         let file = files.find(|file| !self.include(file))?.display();

@@ -1,7 +1,7 @@
-//! The paths that an agent has for itself: files that it writes, and Unix sockets that it creates.
+//! Checks the paths that the agent owns: the files it writes and the Unix sockets it creates.
 //!
-//! Each must differ from the others, from the configuration and from the log. Otherwise one destroys the other, or the next start
-//! fails. Two spellings, links and hard links may lead to one file, so their [`Target`]s are compared.
+//! These must be distinct from each other, from the configuration files and from the log; otherwise one overwrites another,
+//! or the next start fails. Different paths can refer to the same file through links, so their [`Target`]s are compared.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,11 +10,11 @@ use super::{Report, Settings};
 use crate::node::files::Target;
 use crate::util::address::RpcAddr;
 
-/// The keyring that `encrypt_key` has without `keyring_file`.
+/// Describes the default keyring file in errors.
 const KEYRING: &str = "the keyring next to snapshot_path";
 
 impl Settings {
-    /// The file that keeps the keys; `None` if there are no keys, or no place for them.
+    /// Returns the keyring file, or `None` if encryption is off or there is nowhere to save keys.
     pub(in crate::agent) fn keyring_path(&self) -> Option<PathBuf> {
         let configured = self.text("keyring_file").map(PathBuf::from);
         configured.or_else(|| {
@@ -23,12 +23,12 @@ impl Settings {
         })
     }
 
-    /// The file that keeps the keys if there is an `encrypt_key` and no `keyring_file`.
+    /// Returns the default keyring file, used when `encrypt_key` is set and `keyring_file` is not.
     pub(in crate::agent) fn keyring_of_snapshot(&self) -> Option<PathBuf> {
         Some(format!("{}.keyring", self.text("snapshot_path")?).into())
     }
 
-    /// The paths that these settings give to the agent, with their keys.
+    /// Returns the owned paths with their option names.
     fn owned(&self) -> Vec<(&'static str, PathBuf)> {
         let file = |key| Some((key, self.text(key)?.into()));
         let socket = |key| match RpcAddr::parse(self.text(key)?) {
@@ -50,7 +50,7 @@ impl Settings {
         all.into_iter().flatten().collect()
     }
 
-    /// The key that gives this file to the agent.
+    /// Returns the option that makes the agent own `file`, if any.
     pub(super) fn owner_of(&self, file: &Path) -> Option<&'static str> {
         let mut owned = self.owned().into_iter().peekable();
         owned.peek()?;
@@ -59,7 +59,7 @@ impl Settings {
         found.map(|(key, _)| key)
     }
 
-    /// Checks that each path names a file, and one of its own.
+    /// Checks that no owned path is a directory or refers to the same file as another.
     pub(super) fn check_owned(&self, report: &mut Report) {
         let log = Target::of_stream(io::stdout());
         let mut others: Vec<_> = log
@@ -73,7 +73,7 @@ impl Settings {
                 report.refuse(key, format!("{path} is a directory; specify a file"));
                 continue;
             }
-            // A path that leads nowhere has an error of its own when it is used.
+            // An unresolvable path is reported later, when it is opened.
             let Ok(target) = Target::of(&path) else {
                 continue;
             };

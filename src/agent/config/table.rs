@@ -1,19 +1,19 @@
-//! The table of configuration keys, and the settings of one source (a file, or the command line).
+//! The table of configuration options, and the unparsed [`Settings`] from one source (a file or the command line).
 //!
-//! Only this table knows the keys. It generates the fields of [`Config`], what is read from files and flags, help and manual
-//! page, and `docs/configuration.md`. A row reads
+//! The table is the single definition of every option. It generates the fields of [`Config`], the file and flag parsers, help,
+//! the man page and `docs/configuration.md`. A row looks like this:
 //!
 //! ```text
-//! /// What the setting means: a sentence, without backquotes, for help and manual too.
-//! "key_in_files" -"flag"="WHAT THE VALUE IS" => field: type = "default", since "0.1.0";
+//! /// The description, as plain text without backticks.
+//! "option_name" -"flag"="PLACEHOLDER" => field: type = "default", since "0.1.0";
 //! ```
 //!
-//! Flag, default and version are optional. The field's type says which form the value has in files: see [`ValueKind`].
-//! `by f` makes the field of a text, and `unset "…"` describes the behaviour while nothing is set.
+//! The flag, default and version are optional. The field's type determines the JSON type; see [`ValueKind`]. `by f` parses the
+//! value with `f`, and `unset "…"` describes the behavior of an option without a fixed default.
 //!
-//! Merging follows Serf (hashicorp/serf, `cmd/serf/command/agent/config.go`, `MergeConfig`): lists are appended, maps are
-//! united, and any other later value overrides the earlier one unless it is empty, zero or false. Two exceptions:
-//! `enable_compression` and `validate_node_names` count in files here, which Serf ignores.
+//! Merging follows Serf (`MergeConfig` in hashicorp/serf's `cmd/serf/command/agent/config.go`): lists are appended, maps are
+//! merged, and any other value overrides an earlier one unless it is empty, zero or false. Unlike Serf, serfling honors
+//! `enable_compression` and `validate_node_names` in files.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -38,61 +38,61 @@ use crate::util::address::{AddrParts, DEFAULT_HTTP_PORT, RpcAddr};
 use crate::util::log_ring::Level;
 use crate::util::secret::Secret;
 
-/// A group of keys, as the documentation shows it.
+/// A group of options in the documentation.
 #[derive(Debug, Clone, Copy)]
 pub struct KeyGroup {
     /// The heading in help and documentation.
     pub title: &'static str,
-    /// The keys.
+    /// The options in the group.
     pub keys: &'static [Key],
 }
 
-/// A key of a configuration file.
+/// The definition of a configuration option.
 #[derive(Debug, Clone, Copy)]
 pub struct Key {
-    /// The name; with a dot, the name of an object and that of a key in it.
+    /// The option name. A dot separates a nested object from a key in it.
     pub path: &'static str,
-    /// The command-line flag for the same setting; empty if there is none.
+    /// The corresponding command-line flag, or empty if there is none.
     pub flag: &'static str,
-    /// The placeholder for the value in help, such as `ADDRESS` or `BYTES`; empty for a switch.
+    /// The value placeholder in help, such as `ADDRESS` or `BYTES`. Empty for a boolean.
     pub value: &'static str,
-    /// The form of the value in files.
+    /// The type of the value in configuration files.
     pub kind: ValueKind,
-    /// Whether the flag's value may contain other bytes than UTF-8: names and tags of nodes may.
+    /// Whether the flag's value may be invalid UTF-8, as node names and tags may.
     pub takes_any_bytes: bool,
     /// Whether zero is a value of its own. For other options it means "not set", as in Serf.
     pub keeps_zero: bool,
-    /// The default, as a file or a flag would set it; empty if there is none. The flag of a switch whose default is `true`
-    /// sets `false`.
+    /// The default as it would be written in a file, or empty if there is none. If a boolean defaults to `true`, its flag
+    /// sets it to `false`.
     pub default: &'static str,
-    /// Describes the behaviour while nothing is set, if there is no fixed default.
+    /// Describes the behavior when the option is not set and has no fixed default.
     pub unset: &'static str,
-    /// The version of serfling that added the key; empty for Serf's keys.
+    /// The serfling version that added the option. Empty for Serf's options.
     pub since: &'static str,
-    /// The explanation: sentences, without the last full stop.
+    /// The description, without a final period.
     pub meaning: &'static str,
 }
 
-/// The form of a value in files.
+/// The type of a value in configuration files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ValueKind {
     /// A string.
     Text,
-    /// A string that nobody may see.
+    /// A string that must never be displayed.
     Secret,
     /// A string such as `30s`.
     Duration,
-    /// A whole number.
+    /// An integer.
     Number,
-    /// True or false.
+    /// A boolean.
     Switch,
-    /// A list of strings. The flag may be given several times.
+    /// A list of strings. The flag can be repeated.
     List,
-    /// An object of strings. The flag may be given several times.
+    /// An object with string values. The flag can be repeated.
     Map,
 }
 
-/// The text of a doc comment without the space before it and the full stop after it.
+/// Strips the leading space and the final period from a doc comment.
 const fn sentence(doc: &'static str) -> &'static str {
     let doc = doc.trim_ascii();
     match doc.as_bytes() {
@@ -101,7 +101,7 @@ const fn sentence(doc: &'static str) -> &'static str {
     }
 }
 
-/// Reads a field's value, with the row's function if it has one.
+/// Parses a field's value, using the row's parser if it has one.
 macro_rules! read {
     ($settings:ident, $defaults:ident, $report:ident, $key:literal) => {
         $settings.read($key, $defaults, $report, Value::read)
@@ -118,7 +118,7 @@ macro_rules! settings {
         $(, by $parse:expr)? $(, any $bytes:ident)? $(, keeps $zero:ident)? $(, unset $unset:literal)?
         $(, since $since:literal)?;
     )*})*) => {
-        /// Every key, in the order of the documentation.
+        /// All options, in documentation order.
         pub const KEY_GROUPS: &[KeyGroup] = &[$(KeyGroup {
             title: $title,
             keys: &[$(Key {
@@ -135,20 +135,20 @@ macro_rules! settings {
             },)*],
         },)*];
 
-        /// The whole configuration of an agent.
+        /// The complete, validated configuration of an agent.
         #[derive(Debug, Clone, Default, PartialEq, Eq)]
         pub struct Config {
-            /// The settings as texts, with defaults for the rest.
+            /// The unparsed settings, including defaults.
             pub settings: Settings,
-            /// The collectors of metrics.
+            /// The statsd and statsite sinks.
             pub collectors: Vec<(Protocol, AddrParts)>,
-            /// The facility of log lines in syslog; `None` if they do not go there.
+            /// The syslog facility, or `None` if syslog is disabled.
             pub syslog: Option<Facility>,
             $($($(#[doc = $doc])* pub $field: $type,)*)*
         }
 
         impl Config {
-            /// Reads the settings.
+            /// Parses the settings.
             pub(super) fn of(settings: Settings, defaults: &Settings, report: &mut Report) -> Self {
                 Self {
                     collectors: Vec::new(),
@@ -374,17 +374,17 @@ settings! {
     }
 }
 
-/// Every key.
+/// Returns all options.
 pub(crate) fn keys() -> impl Iterator<Item = &'static Key> {
     KEY_GROUPS.iter().flat_map(|group| group.keys)
 }
 
 impl Key {
-    /// Checks a duration, and writes it in one form. Serf accepts negative ones for its keys; they become the shortest
-    /// one.
+    /// Validates and normalizes a duration. Serf accepts negative durations for its own options; they become the shortest
+    /// positive duration.
     ///
     /// # Errors
-    /// It is no duration.
+    /// The input is not a valid duration.
     pub fn duration(&self, text: &str) -> Result<String, ValueError> {
         let opposite = text.strip_prefix('-').filter(|_| self.since.is_empty());
         let time = match opposite.map(parse_duration) {
@@ -395,13 +395,12 @@ impl Key {
     }
 }
 
-/// What a file or the command line sets: the texts of each value, by the keys' paths. Those of an object are names and values
-/// in turn.
+/// The unparsed values from a file or the command line, by option name. A map is stored as alternating keys and values.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Settings(BTreeMap<&'static str, Vec<Secret>>);
 
 impl Settings {
-    /// The defaults of the table.
+    /// Returns the default settings.
     pub fn defaults() -> Self {
         let mut settings = Self::default();
         for key in keys().filter(|key| !key.default.is_empty()) {
@@ -410,7 +409,7 @@ impl Settings {
         settings
     }
 
-    /// Sets the value of a key. Empty, zero and false mean "not set", unless the default is true.
+    /// Sets an option. As in Serf, empty, zero and false mean "not set", unless the option defaults to true or keeps zero.
     pub fn set(&mut self, key: &'static Key, texts: impl IntoIterator<Item = impl Into<Secret>>) {
         let texts: Vec<Secret> = texts.into_iter().map(Into::into).collect();
         let is_void = match (&texts[..], key.kind) {
@@ -429,12 +428,12 @@ impl Settings {
         }
     }
 
-    /// The value of a key that has one text; `None` if it is not set.
+    /// Returns the value of a scalar option, or `None` if it is not set.
     pub(in crate::agent) fn text(&self, path: &str) -> Option<&str> {
         self.0.get(path)?.last().map(Secret::as_str)
     }
 
-    /// Whether a value contains this path, and not only a longer name that begins like it.
+    /// Whether any value contains `path` other than as the prefix of a longer name.
     pub(super) fn mentions(&self, path: &str) -> bool {
         let goes_on = |char: char| char.is_alphanumeric() || "._-+~".contains(char);
         self.0.values().flatten().any(|value| {
@@ -443,7 +442,7 @@ impl Settings {
         })
     }
 
-    /// Replaces such a value.
+    /// Replaces the value of a scalar option.
     pub(super) fn put(&mut self, path: &'static str, text: impl Into<Secret>) {
         self.0.insert(path, vec![text.into()]);
     }
@@ -462,7 +461,7 @@ impl Settings {
         }
     }
 
-    /// The keys whose values differ.
+    /// Returns the options whose values differ.
     pub fn differing(&self, other: &Self) -> Vec<&'static str> {
         let paths = keys().map(|key| key.path);
         paths
@@ -470,7 +469,7 @@ impl Settings {
             .collect()
     }
 
-    /// Every key that has a value, and the value, except encryption and auth keys. It can be copied into a file.
+    /// Returns the effective configuration as JSON that is valid in a configuration file. Secrets are omitted.
     pub fn in_force(&self) -> serde_json::Value {
         let mut shown = json!({});
         for key in keys().filter(|key| key.kind != ValueKind::Secret) {
@@ -496,8 +495,8 @@ impl Settings {
         shown
     }
 
-    /// Reads a value, or reports why it is invalid. In place of an invalid number it returns the default, as 0 could be another
-    /// mistake.
+    /// Parses a value, or reports why it is invalid. An invalid number is replaced by its default, because 0 could cause a
+    /// second, spurious error.
     fn read<T: Default>(
         &self,
         path: &str,
@@ -515,7 +514,7 @@ impl Settings {
     }
 }
 
-/// The form in which a type's values are written.
+/// Maps a field type to its type in configuration files.
 trait Form {
     const KIND: ValueKind;
 }
@@ -548,13 +547,13 @@ impl<T: Form> Form for Option<T> {
 /// The error of any option's parser. Each parser has its own error type, and the report only displays it.
 type ParseError = Box<dyn std::error::Error>;
 
-/// The type of a field.
+/// A field type that can be parsed from settings.
 trait Value: Sized {
-    /// Reads it from the texts of its key, of which there is at least one.
+    /// Parses the option's strings, of which there is at least one.
     fn read(texts: &[Secret]) -> Result<Self, ParseError>;
 }
 
-/// Reads a value that has one text.
+/// Parses a scalar value.
 fn one<T, E: Into<ParseError>>(
     texts: &[Secret],
     parse: impl FnOnce(&str) -> Result<T, E>,

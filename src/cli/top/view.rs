@@ -1,4 +1,4 @@
-//! Draws the state. If there is too little room it leaves out parts: first the log, then the head, then columns.
+//! Renders the dashboard. On small terminals it drops the event log first, then most of the header, then columns.
 
 use std::time::{Duration, Instant};
 
@@ -15,16 +15,16 @@ use crate::cli::members::Failure;
 use crate::cli::printable;
 use crate::model::MemberStatus;
 
-/// Stands for an unknown value.
+/// Placeholder for an unknown value.
 const UNKNOWN: &str = "-";
-/// An agent that answers does so every second.
+/// A healthy agent responds every second, so data older than this is stale.
 const STALE_AFTER: Duration = Duration::from_secs(3);
-/// With fewer lines, the head has one line.
+/// Below this terminal height, the header shrinks to one line.
 const HEIGHT_WITH_HEAD: u16 = 16;
-/// Number of lines that a member's details need. If the log's pane has fewer, the details cover the members too.
+/// Number of lines needed for member details. If the log pane is smaller, the details also cover the member list.
 const DETAILS_HEIGHT: u16 = 6;
 
-/// The first keys fit into 40 columns.
+/// The most important shortcuts fit in the first 40 columns.
 const KEYS: &str =
     "q quit  ? help  enter details  / filter  s sort  r reverse  p pause  tab events";
 /// Each line fits into 40 columns, border included.
@@ -43,14 +43,14 @@ RTT is estimated from the local node.
 A health score of 0 is healthy.
 - means not reported by the agent.";
 
-/// Removes the colours, for users who have set NO_COLOR. Bold and dim text stays.
+/// Implements `NO_COLOR`. Bold and dim styles are kept.
 pub(super) fn remove_colors(frame: &mut Frame<'_>) {
     for cell in &mut frame.buffer_mut().content {
         (cell.fg, cell.bg) = (Color::Reset, Color::Reset);
     }
 }
 
-/// Draws the state.
+/// Renders one frame.
 pub(super) fn draw(frame: &mut Frame<'_>, state: &State, now: Instant) {
     let area = frame.area();
     let (head_height, foot_height) = match area.height {
@@ -83,8 +83,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, state: &State, now: Instant) {
     }
 }
 
-/// The lines of a list that fit into this height, with the selected one in the middle if possible. Before them the position of
-/// the first.
+/// Returns the offset and the slice of `lines` that fit in `height`, centered on the selection where possible.
 fn visible_part<T>(lines: &[T], selected: usize, height: u16) -> (usize, &[T]) {
     let height = usize::from(height);
     let start = selected
@@ -94,7 +93,7 @@ fn visible_part<T>(lines: &[T], selected: usize, height: u16) -> (usize, &[T]) {
     (start, lines.get(start..end).unwrap_or_default())
 }
 
-/// Greys out everything, and says in the first line how old it is.
+/// Grays out the screen and shows the age of the data in the first line.
 fn draw_silence(frame: &mut Frame<'_>, state: &State, silence: Duration) {
     let area = frame.area();
     let grey = Style::from(Color::DarkGray)
@@ -113,7 +112,7 @@ fn draw_silence(frame: &mut Frame<'_>, state: &State, silence: Duration) {
     frame.render_widget(Paragraph::new(line), first);
 }
 
-/// The numbers of members: first the failed ones, which stand out.
+/// Formats the member counts, with failed members first and highlighted.
 fn counts(shown: &ClusterView) -> [Span<'static>; 2] {
     let count = |status| shown.count(status);
     let failed = count(MemberStatus::Failed);
@@ -125,7 +124,7 @@ fn counts(shown: &ClusterView) -> [Span<'static>; 2] {
     ]
 }
 
-/// The member that failed last, and why, if the agent knows it.
+/// Describes the most recent failure whose cause the agent knows.
 fn latest_failure(state: &State) -> Option<String> {
     let failures = Failure::all(&state.shown().stats);
     let known = failures.iter().filter_map(|(name, failure)| {
@@ -135,7 +134,7 @@ fn latest_failure(state: &State) -> Option<String> {
     Some(format!("{}: {}", visible(name), visible(why)))
 }
 
-/// The summary, or its most important values if there is only one line.
+/// Builds the header. With a height of one line, it has only the member counts and the node name.
 fn head(state: &State, height: u16) -> Vec<Line<'static>> {
     let shown = state.shown();
     let [failed, others] = counts(shown);
@@ -199,12 +198,12 @@ fn head(state: &State, height: u16) -> Vec<Line<'static>> {
     lines
 }
 
-/// Shows a property of a member.
+/// Renders one column of a member's row.
 type Cell<'a> = &'a dyn Fn(&Row) -> Span<'static>;
 
 fn draw_members(frame: &mut Frame<'_>, state: &State, area: Rect) {
     let (rows, selected) = state.members();
-    // Title and heads are above.
+    // The pane title and the column headers take two lines.
     let (start, shown) = visible_part(&rows, selected, area.height.saturating_sub(2));
     let order = if state.is_reversed { ", reversed" } else { "" };
     let (span, all, by) = (span_of(start, shown.len()), rows.len(), state.order());
@@ -212,7 +211,7 @@ fn draw_members(frame: &mut Frame<'_>, state: &State, area: Rect) {
     frame.render_widget(pane(title, !state.is_in_log), area);
     let own = state.shown().own_name();
     let name = |row: &Row| {
-        // A narrow terminal has no room for the status after a long name.
+        // Color the name too, because a long name can push the status off a narrow terminal.
         let is_failed = row.member.status == MemberStatus::Failed;
         let style = is_failed.then(|| status_style(row.member.status));
         Span::styled(visible(&row.member.name), style.unwrap_or_default())
@@ -225,7 +224,7 @@ fn draw_members(frame: &mut Frame<'_>, state: &State, area: Rect) {
         Some(rtt) => format!("{:>9}", milliseconds(rtt)).into(),
         None => format!("{UNKNOWN:>9}").into(),
     };
-    // Each with its widest form, and the narrowest terminal that has it.
+    // Header, maximum width, minimum terminal width, and renderer.
     let columns: [(&str, u16, u16, Cell<'_>); 5] = [
         ("NAME", 28, 0, &name),
         ("ADDRESS", 47, 64, &|row| {
@@ -253,7 +252,7 @@ fn draw_members(frame: &mut Frame<'_>, state: &State, area: Rect) {
     }
 }
 
-/// Shows that this row of the area is selected.
+/// Highlights the selected row.
 fn highlight(frame: &mut Frame<'_>, area: Rect, row: usize) {
     let row = area.rows().nth(row).unwrap_or_default();
     frame.buffer_mut().set_style(row, Modifier::REVERSED);
@@ -272,7 +271,7 @@ fn milliseconds(rtt: Duration) -> String {
     format!("{:.2} ms", rtt.as_secs_f64() * 1000.0)
 }
 
-/// All details of the selected member.
+/// Renders the details of the selected member.
 fn draw_details(frame: &mut Frame<'_>, state: &State, area: Rect, now: Instant) {
     let (rows, selected) = state.members();
     let Some(Row { member, rtt }) = rows.get(selected) else {
@@ -389,7 +388,7 @@ fn pane(title: String, has_focus: bool) -> Block<'static> {
         .title(Span::styled(title, style))
 }
 
-/// The visible part of a list, counted from one.
+/// Formats the one-based range of visible items.
 fn span_of(before: usize, count: usize) -> String {
     if count == 0 {
         "0".to_owned()
@@ -398,7 +397,7 @@ fn span_of(before: usize, count: usize) -> String {
     }
 }
 
-/// A text without characters that would act on the terminal.
+/// Escapes terminal control characters.
 fn visible(text: &str) -> String {
     printable::cell(text).into_owned()
 }

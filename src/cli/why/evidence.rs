@@ -1,4 +1,4 @@
-//! The evidence of `why`: what members saw, in words, in the order of time. What several saw at the same time is one line.
+//! Builds the timeline of evidence for `why`. Matching observations from several members are merged into one line.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -12,12 +12,12 @@ use crate::serf::why::facts::SAME_TIME;
 use crate::serf::why::words::{NAMES_MAX, list};
 use crate::serf::why::{Account, Remark};
 
-/// Most events that are shown.
+/// Maximum number of timeline entries.
 const EVENTS_MAX: usize = 40;
-/// The order of what happened within this time is not known exactly, in milliseconds.
+/// Resolution of the timeline, in milliseconds. Within this interval, entries are ordered by rank.
 const MOMENT: u32 = 200;
 
-/// Something that one or more members saw.
+/// A timeline entry.
 #[derive(Debug, Serialize)]
 pub(super) struct Event {
     pub(super) time: String,
@@ -25,7 +25,7 @@ pub(super) struct Event {
     pub(super) text: String,
 }
 
-/// The time of day so many milliseconds ago, with the date if that was another day.
+/// Formats the time `age` milliseconds ago, including the date if it is not today.
 pub(super) fn time(now: &ZonedDateTime, age: u32) -> String {
     let at = now - Duration::from_millis(age.into());
     let format = if at.date() == now.date() {
@@ -36,17 +36,17 @@ pub(super) fn time(now: &ZonedDateTime, age: u32) -> String {
     at.strftime(format).to_string()
 }
 
-/// Something that members saw.
+/// An observation by one or more members.
 #[derive(Default)]
 struct Seen {
-    /// Who did it; nobody if it is about the member itself.
+    /// The observers. Empty if the subject is the diagnosed node itself.
     who: BTreeSet<String>,
     what: String,
-    /// Who was asked for help.
+    /// The members asked to probe indirectly.
     relays: BTreeSet<String>,
     /// The rest of the sentence, after the relays.
     then: String,
-    /// Of what happened at the same time, the cause comes first.
+    /// Orders simultaneous observations so that causes precede effects.
     rank: u8,
     first: u32,
     last: u32,
@@ -69,7 +69,7 @@ impl Seen {
         seen
     }
 
-    /// Takes in another account of the same. Returns whether it is one.
+    /// Merges `other` into this observation if both describe the same occurrence. Returns whether it did.
     fn absorb(&mut self, other: &Self) -> bool {
         let is_same = self.what == other.what
             && self.then == other.then
@@ -113,7 +113,7 @@ impl Seen {
     }
 }
 
-/// Everything that was seen, in the order of time.
+/// Returns the timeline, oldest entry first.
 pub(super) fn evidence(accounts: &[Account], now: &ZonedDateTime) -> Vec<Event> {
     let mut all: Vec<Seen> = Vec::new();
     for account in accounts {
@@ -125,7 +125,7 @@ pub(super) fn evidence(accounts: &[Account], now: &ZonedDateTime) -> Vec<Event> 
         }
     }
     all.sort_by_key(|seen| (Reverse(seen.first / MOMENT), seen.rank));
-    // The latest say most.
+    // Keep the most recent entries.
     let events = all.iter().skip(all.len().saturating_sub(EVENTS_MAX));
     let events = events.map(|seen| Event {
         time: time(now, seen.first),
@@ -135,7 +135,7 @@ pub(super) fn evidence(accounts: &[Account], now: &ZonedDateTime) -> Vec<Event> 
     events.collect()
 }
 
-/// A note of the member `from` in words.
+/// Describes a note from the journal of member `from`.
 fn words(from: &str, note: &Note) -> Seen {
     let by = |who: &str, rank, what: &str| Seen {
         who: BTreeSet::from([who.to_owned()]),

@@ -1,4 +1,4 @@
-//! What `why` prints: the verdict, what to check, and the evidence, or a few lines for all members that have failed.
+//! Formats the output of `why`: a full report for one member, or a summary of all failed members.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -18,12 +18,12 @@ use crate::serf::why::facts::{SAME_TROUBLE, is_gone, is_silent};
 use crate::serf::why::words::{list, short};
 use crate::util::printable::line;
 
-/// Most names of members that have failed together.
+/// Maximum number of names listed for a group of members that failed together.
 const GROUP_NAMES_MAX: usize = 64;
-/// A member that has failed at least so often is flapping.
+/// Number of failures from which a member is reported as flapping.
 const FLAPPING: u32 = 3;
 
-/// Leaves out what only a machine tells that is no member, and names that nobody has: any node can invent some.
+/// Drops accounts from non-members and names that are not members, since any node can make them up.
 pub(super) fn limit(accounts: &mut Vec<Account>, members: &[Member]) {
     let names: HashSet<&str> = members.iter().map(|member| &*member.name).collect();
     accounts.retain(|account| names.contains(&*account.from));
@@ -38,27 +38,27 @@ pub(super) fn limit(accounts: &mut Vec<Account>, members: &[Member]) {
     }
 }
 
-/// What the command prints.
+/// The diagnosis of one member. This is also the JSON output.
 #[derive(Serialize)]
 pub(super) struct Report {
     node: String,
     status: MemberStatus,
-    /// Its state and since when, in a sentence or two.
+    /// The member's current state and when it began, in a sentence or two.
     state: String,
     cause: &'static str,
     verdict: String,
     check: Option<String>,
-    /// How often it has failed, as far as a member remembers.
+    /// The highest number of failures that any member has recorded.
     failures: u32,
     evidence: Vec<Event>,
-    /// The members that told something, and those that are alive and did not.
+    /// The members that sent an account, and the live members that did not.
     reported_by: Vec<String>,
     not_reported_by: Vec<String>,
     #[serde(skip)]
     pub(super) is_gone: bool,
     #[serde(skip)]
     judged: Verdict,
-    /// How long ago it failed, in milliseconds.
+    /// Time since the failure, in milliseconds.
     #[serde(skip)]
     gone_since: Option<u32>,
 }
@@ -103,7 +103,7 @@ impl Report {
             && ages.is_some_and(|(one, other)| one.abs_diff(other) <= SAME_TROUBLE)
     }
 
-    /// The verdict, and what to check. Names of other nodes can't begin a line.
+    /// Returns the verdict and the advice. Both are escaped, so that a node name cannot forge a line.
     fn summary(&self) -> Vec<String> {
         let verdict = format!("{} {}", self.state, self.verdict);
         let verdict = line(&verdict).into_owned();
@@ -131,26 +131,26 @@ impl Report {
     }
 }
 
-/// A clause as a sentence.
+/// Capitalizes a clause and adds a period.
 fn sentence(clause: &str) -> String {
     let mut chars = clause.chars();
     let first = chars.next().into_iter().flat_map(char::to_uppercase);
     first.chain(chars).chain(['.']).collect()
 }
 
-/// A time span, in whole seconds.
+/// Formats a duration in whole seconds.
 fn span(millis: u32) -> String {
     format_duration(Duration::from_secs((millis / 1000).into()))
 }
 
-/// How long ago such a thing was last seen, in milliseconds.
+/// Returns the age of the most recent matching note, in milliseconds.
 fn latest(accounts: &[Account], is_it: fn(&Note) -> bool) -> Option<u32> {
     let remarks = accounts.iter().flat_map(|account| &account.remarks);
     let remarks = remarks.filter(|remark| is_it(&remark.note));
     remarks.map(|remark| remark.last).min()
 }
 
-/// Whether the member is there, and since when.
+/// Describes the member's current state and when it began.
 fn state(name: &str, accounts: &[Account], verdict: &Verdict, now: &ZonedDateTime) -> String {
     if let [teller] = accounts
         && let Some(since) = teller.is_alone_since()
@@ -221,7 +221,7 @@ fn state(name: &str, accounts: &[Account], verdict: &Verdict, now: &ZonedDateTim
     text
 }
 
-/// The reports in words, those with the same cause at the same time together.
+/// Summarizes the reports, grouping members that failed at the same time for the same reason.
 pub(super) fn grouped(reports: &[Report], now: &ZonedDateTime) -> Vec<String> {
     let mut groups: Vec<Vec<&Report>> = Vec::new();
     for report in reports {
@@ -269,7 +269,7 @@ mod tests {
         }
     }
 
-    /// The account of a member that has probed db with the help of these others.
+    /// Builds the account of a member that probed `db` directly and through `relays`.
     fn account(from: &str, relays: &[&str]) -> Account {
         let probe = HardProbe {
             answer: Answer::None,
@@ -331,7 +331,7 @@ No report from n2. Serf agents do not record failure causes, and responses can b
         assert!(!forged, "{report}");
     }
 
-    /// What one member may print, however much it invents.
+    /// The output stays bounded however much a member fabricates.
     #[test]
     fn a_liar_fills_no_screen() {
         let long = |number: u32| format!("{number}{}", "x".repeat(400));
