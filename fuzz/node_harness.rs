@@ -263,6 +263,7 @@ impl Scene {
             ltime: choices.number(),
             name: choices.of(&TEXTS).into(),
             payload: choices.of(&[&b""[..], b"1", b"2"]),
+            ..UserEventMessage::default()
         }
         .encode(&mut message);
         self.user(&message);

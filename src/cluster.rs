@@ -38,6 +38,14 @@ pub const OTHERS: &str = "others";
 pub enum Output {
     /// An event for streams and event handlers.
     Event(Event),
+    /// This node has skipped user events, because no member that it could reach still had them. The later events of the sender
+    /// follow.
+    EventsLost {
+        /// Name of the node that sent the events. It is empty if no reachable member knew the name.
+        sender: NodeName,
+        /// An upper bound of the number of events.
+        count: u64,
+    },
     /// `from` has received the query.
     QueryAck {
         /// The query, which this node sent.
@@ -204,6 +212,10 @@ pub trait Cluster {
     /// have not begun, and reports no [`Output::Completed`] for them. Other operations continue and are reported as
     /// usual.
     fn cancel(&mut self, now: Instant, operation_id: OperationId) {}
+
+    /// Tells the cluster that the server is stopping. The cluster should emit the events that it has been holding back, and
+    /// leave new ones to its next run.
+    fn shutdown(&mut self, now: Instant) {}
 
     /// How long a client waits for the end of an operation, or of a query without a timeout. Then the server tells it that the time is
     /// over, and [cancels](Self::cancel) the operation. `None` is for clusters that end each one themselves, whatever happens.

@@ -107,6 +107,7 @@ fn event_message(ltime: u64) -> Vec<u8> {
         ltime,
         name,
         payload,
+        ..UserEventMessage::default()
     }
     .encode(&mut event);
     Message::User(&event).to_bytes()

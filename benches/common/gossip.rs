@@ -104,6 +104,7 @@ pub(crate) fn packets(wrapping: Wrapping, count: u32) -> Vec<Vec<u8>> {
             ltime: u64::from(number) + 1,
             name: "deploy".into(),
             payload: b"version 1.2.3",
+            ..UserEventMessage::default()
         }
         .encode(&mut event);
         messages.push(Message::User(&event).to_bytes());

@@ -157,6 +157,7 @@ pub(crate) const ROWS: &[Row] = &[
                     name: name.into(),
                     payload,
                     coalesce,
+                    ..UserEventMessage::default()
                 }
                 .encode(out)
             })
@@ -172,6 +173,7 @@ pub(crate) const ROWS: &[Row] = &[
                     name: name.into(),
                     payload: &payload,
                     coalesce,
+                    ..UserEventMessage::default()
                 }
                 .encode(out)
             })

@@ -51,6 +51,7 @@ pub(crate) const ROWS: &[Row] = &[
             name: "e".into(),
             payload: &payload,
             coalesce: false,
+            ..UserEventMessage::default()
         };
         let events = (0..10 * n as u64).map(event).collect();
         state(&PushPullMessage {
@@ -119,6 +120,7 @@ pub(crate) const ROWS: &[Row] = &[
             name: name.into(),
             payload: &payload,
             coalesce,
+            ..UserEventMessage::default()
         }
         .encode(&mut event);
         let mut message = Vec::new();

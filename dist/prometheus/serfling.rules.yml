@@ -44,9 +44,18 @@ groups:
         annotations:
           summary: "Event handlers are failing on {{ $labels.instance }}"
           description: The agent's log shows the command and its output.
-      - alert: SerflingQueueDrops
-        expr: increase(serfling_gossip_queue_drops_total[5m]) > 0
+      - alert: SerflingEventsLost
+        # The second term catches a loss at startup, when the counter is not zero in its first sample.
+        expr: >-
+          increase(serfling_gossip_events_lost_total[15m]) > 0
+          or (serfling_gossip_events_lost_total > 0 unless serfling_gossip_events_lost_total offset 15m)
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} drops broadcasts"
-          description: More events are sent than gossip can pass on.
+          summary: "{{ $labels.instance }} has missed user events"
+          description: "No reachable member still had the events. The agent's log names the sender. To cover longer outages, raise event_history_bytes."
+      - alert: SerflingHandlerEventsDropped
+        expr: increase(serfling_handlers_dropped_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has dropped events before their handlers ran"
+          description: Events arrive faster than the handlers finish, and the handler queue has overflowed.

@@ -313,6 +313,7 @@ impl Daemon {
         log.attend();
         loop {
             self.react(&mut server);
+            server.defer_stop(!self.program.is_drained());
             log.handle_timeout(Instant::now());
             if server.is_stopped() {
                 break;
@@ -329,6 +330,7 @@ impl Daemon {
         tell_manager("STOPPING=1");
         // Print the log even if the agent ends before its start is complete.
         log.release();
+        self.program.report_unhandled();
         info!("agent: requesting serf shutdown");
         if self.program.exit == Exit::Abrupt {
             warn!("serf: Shutdown without a Leave");
@@ -343,6 +345,9 @@ impl Daemon {
         let now = Instant::now();
         self.heap.handle_turn(now);
         let program = &mut self.program;
+        if server.is_stopping() {
+            program.start_draining(now);
+        }
         // An event may be what a timer waits for.
         while let Some(event) = server.poll_event() {
             match event {
@@ -378,7 +383,10 @@ impl Daemon {
                         Ok(config)
                     });
                 }
-                Some(Command::Stop) => server.stop(),
+                Some(Command::Stop) => {
+                    program.start_draining(now);
+                    server.stop();
+                }
                 None => return,
             }
         }

@@ -148,6 +148,8 @@ pub struct Handlers {
     query_starts: Option<Instant>,
     jobs: BTreeMap<u64, Job>,
     next_job: u64,
+    /// The first job that was started during shutdown.
+    first_draining_job: Option<u64>,
     counters: HandlerFigures,
     /// Run times of the commands that have ended.
     pub(super) times: Histogram,
@@ -183,6 +185,18 @@ impl Handlers {
             queued: self.queued() as u64,
             ..self.counters
         }
+    }
+
+    /// Handles that the agent has begun to shut down.
+    pub(super) const fn start_draining(&mut self) {
+        self.first_draining_job = Some(self.next_job);
+    }
+
+    /// Whether no event is queued, and the commands that were started during shutdown have exited. Earlier commands may outlive
+    /// the agent, as in Serf.
+    pub(super) fn is_drained(&self) -> bool {
+        let mut jobs = self.jobs.range(self.first_draining_job.unwrap_or(0)..);
+        self.figures().queued == 0 && !jobs.any(|(_, job)| job.running().is_some())
     }
 
     /// Handles an event.

@@ -30,7 +30,7 @@ use crate::reactor::MulticastPort;
 use crate::serf::Serf;
 use crate::util::log_ring::{Level, name_of};
 
-/// How long a graceful leave may take after a signal (Serf's `gracefulTimeout`).
+/// How long a graceful leave may take after a signal (Serf's `gracefulTimeout`), and how long queued handlers may run at shutdown.
 const GRACEFUL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The keys that a reload applies.
 const RELOADED: [&str; 4] = ["log_level", "event_handlers", "tags", "role"];
@@ -80,6 +80,9 @@ pub struct Program {
     /// A reload's change of tags that has not ended: the operation, and the tags that were configured before.
     retagging: Option<(OperationId, Tags)>,
     leaving_until: Option<Instant>,
+    is_stopping: bool,
+    /// During shutdown: the deadline for the handlers of queued events, until it has passed.
+    draining_until: Option<Instant>,
     /// How the agent ends.
     pub(super) exit: Exit,
     commands: VecDeque<Command>,
@@ -163,13 +166,40 @@ impl Program {
             self.reloads = 2.min(self.reloads + 1);
             return;
         }
-        if is_graceful && self.leaving_until.is_none() {
+        if self.is_stopping {
+            // The operator does not want to wait.
+            self.draining_until = None;
+        } else if is_graceful && self.leaving_until.is_none() {
             self.say("==> Gracefully shutting down agent...");
             info!("agent: requesting graceful leave from Serf");
             self.leaving_until = Some(now + GRACEFUL_TIMEOUT);
             serf.start(now, Operation::Leave);
         } else {
             self.stop_abruptly();
+        }
+    }
+
+    /// Handles that the server has begun to stop. Events that are queued for handlers will not come again after a restart, so the
+    /// handlers get some time to run.
+    pub(super) fn start_draining(&mut self, now: Instant) {
+        if !std::mem::replace(&mut self.is_stopping, true) {
+            self.draining_until = Some(now + GRACEFUL_TIMEOUT);
+            self.handlers.start_draining();
+        }
+    }
+
+    /// Whether the server is stopping, and the handlers have finished or run out of time.
+    pub(super) fn is_drained(&self) -> bool {
+        self.is_stopping && (self.draining_until.is_none() || self.handlers.is_drained())
+    }
+
+    /// Logs the events whose handlers will never run.
+    pub(super) fn report_unhandled(&self) {
+        let count = self.handlers.figures().queued;
+        if count > 0 {
+            error!(
+                "agent: Lost {count} events: their handlers did not start within {GRACEFUL_TIMEOUT:?} of the shutdown"
+            );
         }
     }
 
@@ -345,6 +375,7 @@ impl Program {
         if self.leaving_until.is_some_and(|until| until <= now) {
             self.stop_abruptly();
         }
+        self.draining_until.take_if(|until| *until <= now);
         self.joining.handle_timeout(now, serf);
         self.handlers.handle_timeout(now);
         #[cfg(feature = "mdns")]
@@ -358,6 +389,7 @@ impl Program {
     pub fn poll_timeout(&self) -> Option<Instant> {
         [
             self.leaving_until,
+            self.draining_until,
             self.reporter.as_ref().map(|reporter| reporter.due),
             self.joining.retry_at,
             self.handlers.poll_timeout(),

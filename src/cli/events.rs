@@ -214,6 +214,15 @@ fn describe(event: &StreamEvent) -> String {
             quoted(name),
             payload(bytes)
         ),
+        StreamEvent::Lost { sender, count } => {
+            format!(
+                "\n\tCount: {count}\n\tEvent: \"events-lost\"\n\tSender: {}",
+                quoted(sender)
+            )
+        }
+        StreamEvent::Dropped { count } => {
+            format!("\n\tCount: {count}\n\tEvent: \"events-dropped\"")
+        }
     }
 }
 

@@ -5,7 +5,9 @@ use serde::Serialize;
 use super::connection::Message;
 use super::{ClientError, Result, decode};
 use crate::model::{MemberEvent, MemberEventKind, UserEvent};
-use crate::wire::rpc::{MemberEventRecord, QueryEventRecord, QueryRecord, Text, UserEventRecord};
+use crate::wire::rpc::{
+    MemberEventRecord, MissingEventsRecord, QueryEventRecord, QueryRecord, Text, UserEventRecord,
+};
 
 /// A record of a stream.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -26,6 +28,19 @@ pub enum StreamEvent {
         name: String,
         /// Its payload.
         payload: Vec<u8>,
+    },
+    /// The agent has skipped user events, because no member that it could reach still had them. Serf agents do not report this.
+    Lost {
+        /// The node that sent the events; empty if it is unknown.
+        sender: String,
+        /// An upper bound of the number of events.
+        count: u64,
+    },
+    /// The agent has dropped records of this stream, because the client read too slowly. The report follows once the client has
+    /// caught up. Serf agents do not report this.
+    Dropped {
+        /// The number of records.
+        count: u64,
     },
 }
 
@@ -57,6 +72,15 @@ impl StreamEvent {
                     name: record.name.into_owned(),
                     payload: record.payload.0.to_vec(),
                 }
+            }
+            "events-lost" => {
+                let MissingEventsRecord { count, sender, .. } = decode(bytes)?;
+                let sender = sender.into_owned();
+                Self::Lost { sender, count }
+            }
+            "events-dropped" => {
+                let MissingEventsRecord { count, .. } = decode(bytes)?;
+                Self::Dropped { count }
             }
             name => {
                 let mut kinds = MemberEventKind::ALL.into_iter();

@@ -96,6 +96,13 @@ impl EventLog {
         }
     }
 
+    /// Stores a report of lost user events. Their names are unknown, so it concerns every filter for user events.
+    pub(super) fn add_loss(&mut self, at: f64, sender: &str, count: u64) {
+        let object =
+            json!({"Event": "events-lost", "At": at, "Sender": Text(sender), "Count": count});
+        self.push(EventFilter::User(None), "events-lost", &object);
+    }
+
     fn push(&mut self, topic: EventFilter, kind: &str, event: &impl Serialize) {
         let mut text = Vec::new();
         // Writing to a vector can't fail.
@@ -178,6 +185,7 @@ fn lets_pass(filter: &EventFilter, topic: &EventFilter) -> bool {
     match (filter, topic) {
         (EventFilter::All, _)
         | (EventFilter::User(None), EventFilter::User(_))
+        | (EventFilter::User(_), EventFilter::User(None))
         | (EventFilter::Query(None), EventFilter::Query(_)) => true,
         (filter, topic) => filter == topic,
     }

@@ -195,6 +195,11 @@ impl HttpServer {
         self.events.add(self.seconds_at(now), event);
     }
 
+    /// Stores a report of lost user events for all streams of user events.
+    pub(crate) fn handle_loss(&mut self, now: Instant, sender: &str, count: u64) {
+        self.events.add_loss(self.seconds_at(now), sender, count);
+    }
+
     /// Whether clients are to be [woken](Self::wake).
     pub(crate) fn has_news<C: Cluster>(&self, cluster: &C) -> bool {
         self.streams.has_news(&self.events) || self.waits.has_news(cluster.members_version())

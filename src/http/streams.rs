@@ -93,8 +93,11 @@ impl Streams {
     pub(super) fn take_news(&mut self, events: &EventLog) -> (u64, Vec<SessionId>) {
         let first = std::mem::replace(&mut self.news, events.next());
         self.pieces.clear();
-        let clients = if first < events.oldest() {
-            // There were so many that some are forgotten.
+        let has_loss = events
+            .topics(first)
+            .any(|topic| *topic == EventFilter::User(None));
+        let clients = if first < events.oldest() || has_loss {
+            // The topics of forgotten events are unknown, and so are those of lost ones.
             self.topics.clients().collect()
         } else {
             let streams = self.topics.find_topics(events.topics(first));

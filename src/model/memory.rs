@@ -85,7 +85,7 @@ impl MemoryBudget {
 
     /// Bytes of past user events.
     pub fn event_history_bytes(self) -> usize {
-        self.shares(2, 2 * MIB)
+        self.shares(2, 4 * MIB)
     }
 
     /// Entries in each table that only remembers names or hashes, such as tombstones and the duplicate filter of queries.

@@ -58,7 +58,7 @@ pub const UNPOLLED_EVENTS_MAX: usize = 16 * 1024;
 pub enum NodeEvent {
     /// An event of the cluster.
     Event(Event),
-    /// An answer to one of the program's queries, the result of one of its operations, news of the seeds, or the end of the
+    /// An answer to one of the program's queries, the result of one of its operations, a report of lost events, news of the seeds, or the end of the
     /// node. This is no [`Output::Event`].
     Output(Output),
     /// This many events are missing before the next one, because they were not polled in time.
@@ -476,6 +476,7 @@ impl<C: Cluster> Node<C> {
     /// Continues with requests that had to wait for this turn. Call this once per turn. Returns whether there are more.
     pub fn handle_ready(&mut self, now: Instant) -> bool {
         self.begin_turn();
+        self.rpc.report_drops(&mut self.sessions);
         Rpc::look_for_room(&mut self.sessions, &self.cluster);
         #[cfg(feature = "http")]
         if let Some(http) = &mut self.http {
@@ -519,6 +520,7 @@ impl<C: Cluster> Node<C> {
             return true;
         }
         self.sessions.has_ready()
+            || self.rpc.has_drops_to_report(&self.sessions)
             || self.connections().waits_for_room() && self.cluster.has_room_for_event()
     }
 
@@ -552,6 +554,14 @@ impl<C: Cluster> Node<C> {
         while let Some(output) = self.cluster.poll_output() {
             match output {
                 Output::Event(event) => self.publish(now, event),
+                Output::EventsLost { sender, count } => {
+                    self.rpc.publish_loss(&mut self.sessions, &sender, count);
+                    #[cfg(feature = "http")]
+                    if let Some(http) = &mut self.http {
+                        http.handle_loss(now, &sender, count);
+                    }
+                    self.tell(NodeEvent::Output(Output::EventsLost { sender, count }));
+                }
                 output => self.tell_who_waits(output),
             }
         }

@@ -170,6 +170,7 @@ pub struct Server<C> {
     jobs_go_first: bool,
     scratch: Vec<u8>,
     life: Life,
+    is_stop_deferred: bool,
 }
 
 #[cfg(feature = "serf")]
@@ -222,6 +223,9 @@ impl Server<Serf> {
         config
             .machine_age
             .get_or_insert_with(crate::reactor::machine_time);
+        config
+            .wall_clock
+            .get_or_insert_with(std::time::SystemTime::now);
         #[cfg(unix)]
         let mut files =
             Files::open(now, &mut config, after_leave).map_err(ServerError::Snapshot)?;
@@ -274,6 +278,7 @@ impl<C: Cluster> Server<C> {
             waker,
             scratch: vec![0; SCRATCH_BYTES],
             life: Life::Serving,
+            is_stop_deferred: false,
         })
     }
 
@@ -468,10 +473,23 @@ impl<C: Cluster> Server<C> {
     pub fn stop(&mut self) {
         if self.life == Life::Serving {
             self.listeners.clear();
+            let now = Instant::now();
+            self.node.with_cluster(now, |cluster| cluster.shutdown(now));
             self.life = Life::Stopping {
-                until: Instant::now() + LAST_BYTES_TIMEOUT,
+                until: now + LAST_BYTES_TIMEOUT,
             };
         }
+    }
+
+    /// Keeps the loop running after [`stop`](Self::stop) or a leave for as long as this is set, so that the owner can finish its
+    /// own work, such as child processes.
+    pub const fn defer_stop(&mut self, is_deferred: bool) {
+        self.is_stop_deferred = is_deferred;
+    }
+
+    /// Whether the server has begun to stop, or has stopped.
+    pub fn is_stopping(&self) -> bool {
+        self.life != Life::Serving
     }
 
     /// Whether the server has stopped. [`turn`](Self::turn) does nothing then.
@@ -536,6 +554,7 @@ impl<C: Cluster> Server<C> {
             return Some(Duration::ZERO);
         }
         let stopping = match self.life {
+            Life::Stopping { .. } if self.is_stop_deferred => None,
             Life::Stopping { until } | Life::Parting { until } => Some(until),
             Life::Serving | Life::Stopped => None,
         };

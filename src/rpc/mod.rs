@@ -33,6 +33,7 @@ pub use crate::sessions::{
     OwnerStats, Peer, ProcessFigures, Service, SessionId, Sessions,
 };
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -49,6 +50,8 @@ pub struct Rpc {
     monitors: Monitors,
     pacing: Pacing,
     burst: Burst,
+    /// Number of dropped events that streams of extended clients have not been told about yet.
+    unreported: BTreeMap<RequestId, u64>,
     /// Bytes of records that were queued in this turn.
     fanned_out: usize,
     /// A buffer for encoding a record.
@@ -64,6 +67,7 @@ impl Rpc {
             monitors: Monitors::new(log),
             pacing: Pacing::default(),
             burst: Burst::default(),
+            unreported: BTreeMap::new(),
             fanned_out: 0,
             body: Vec::new(),
             stats: None,

@@ -11,8 +11,9 @@ use log::warn;
 use super::Rpc;
 use crate::cluster::Cluster;
 use crate::model::{Event, QueryEvent};
-use crate::sessions::{Overflow, RequestId, SessionId, Sessions};
+use crate::sessions::{OUTBOX_HIGH_WATER_BYTES, Overflow, RequestId, SessionId, Sessions};
 use crate::wire::encode::{header_bytes, push_member_event, push_query, push_user_event};
+use crate::wire::rpc::{MissingEventsRecord, Text, push};
 
 /// Most bytes of records that are queued per turn. With thousands of subscribers, a burst of events could otherwise block the loop
 /// for as long as it takes to copy them.
@@ -31,6 +32,25 @@ pub(super) struct Burst {
     bytes: usize,
 }
 
+fn push_missing(out: &mut Vec<u8>, event: &str, sender: &str, count: u64) {
+    let (event, sender) = (Text(event.into()), Text(sender.into()));
+    push(
+        out,
+        &MissingEventsRecord {
+            count,
+            event,
+            sender,
+        },
+    );
+}
+
+/// Whether a client has read so much that another record is certain to fit.
+fn has_caught_up(sessions: &Sessions, stream: RequestId) -> bool {
+    let limit = OUTBOX_HIGH_WATER_BYTES.min(sessions.config.outbox_bytes_max / 2);
+    let session = sessions.connections.get(stream.session);
+    session.is_none_or(|session| session.outbox.len() < limit)
+}
+
 impl Rpc {
     /// Ends a stream or monitor, if there is one with this Seq. No more records are queued for it.
     pub(super) fn stop(&mut self, sessions: &mut Sessions, stopped: RequestId) {
@@ -40,6 +60,7 @@ impl Rpc {
             self.note_monitor(sessions, stopped.session, false);
         }
         sessions.subscriptions.close(stopped);
+        self.unreported.remove(&stopped);
     }
 
     /// Removes all subscriptions of a client that is gone.
@@ -48,6 +69,7 @@ impl Rpc {
             self.end_burst(sessions);
         }
         sessions.subscriptions.remove_client(id);
+        self.unreported.retain(|stream, _| stream.session != id);
         self.monitors.remove_client(id);
         self.forget_answers(sessions, id);
         self.note_monitors(sessions);
@@ -110,6 +132,40 @@ impl Rpc {
         self.store(sessions, self.burst.subscribers.len(), None);
         if name.is_none() || self.burst.bytes >= BURST_BYTES_MAX {
             self.hand_out(sessions, None);
+        }
+    }
+
+    /// Tells the extended clients that follow user events that this node has skipped some.
+    pub(crate) fn publish_loss(&mut self, sessions: &mut Sessions, sender: &str, count: u64) {
+        let is_extended = |stream: &RequestId| {
+            let session = sessions.connections.get(stream.session);
+            session.is_some_and(|session| session.is_extended)
+        };
+        let mut streams = sessions.subscriptions.find_user_streams();
+        streams.retain(is_extended);
+        if !streams.is_empty() {
+            self.publish(sessions, &streams, |out| {
+                push_missing(out, "events-lost", sender, count)
+            });
+        }
+    }
+
+    /// Whether a stream whose events were dropped has caught up, and can be told.
+    pub(crate) fn has_drops_to_report(&self, sessions: &Sessions) -> bool {
+        self.unreported
+            .keys()
+            .any(|stream| has_caught_up(sessions, *stream))
+    }
+
+    /// Tells the streams that have caught up how many of their events were dropped.
+    pub(crate) fn report_drops(&mut self, sessions: &mut Sessions) {
+        let due = self
+            .unreported
+            .extract_if(.., |stream, _| has_caught_up(sessions, *stream));
+        for (stream, count) in due.collect::<Vec<_>>() {
+            self.publish(sessions, &[stream], |out| {
+                push_missing(out, "events-dropped", "", count)
+            });
         }
     }
 
@@ -188,10 +244,13 @@ impl Rpc {
             return;
         };
         session.lost += count;
-        let (peer, lost) = (session.peer, session.lost);
+        let (peer, lost, is_extended) = (session.peer, session.lost, session.is_extended);
         sessions.connections.counters.dropped += count;
         if sessions.subscriptions.has(to) {
             sessions.connections.counters.dropped_events += count;
+            if is_extended {
+                *self.unreported.entry(to).or_default() += count;
+            }
         } else if self.monitors.seq_of(id) == Some(to.seq) {
             sessions.connections.counters.dropped_lines += count;
         } else {

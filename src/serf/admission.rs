@@ -28,6 +28,8 @@ const SERF_RATE: usize = 100;
 const SERF_BURST: Duration = Duration::from_millis(2560);
 /// A burst may fill an eighth of the event history.
 const HISTORY_BURST: Duration = Duration::from_millis(250);
+/// Bytes per second that a node may send even if it keeps little or no history.
+const HISTORY_RATE_MIN: usize = 32 * 1024;
 const RESPONSE_BURST: Duration = Duration::from_secs(1);
 /// Estimated size of a query response or ack on the wire, in bytes.
 const RESPONSE_BYTES: usize = 200;
@@ -43,8 +45,9 @@ pub(super) struct Admission {
 
 impl Admission {
     pub(super) fn new(now: Instant, history_bytes: usize, broadcast_rate: usize) -> Self {
+        let history_rate = (history_bytes / 2).max(HISTORY_RATE_MIN);
         Self {
-            history_bytes: TokenBucket::new(now, history_bytes / 2, HISTORY_BURST),
+            history_bytes: TokenBucket::new(now, history_rate, HISTORY_BURST),
             response_bytes: TokenBucket::new(now, broadcast_rate, RESPONSE_BURST),
             serf_events: TokenBucket::new(now, SERF_RATE, SERF_BURST),
             serf_queries: TokenBucket::new(now, SERF_RATE, SERF_BURST),

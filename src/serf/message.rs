@@ -19,6 +19,7 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use zeroize::Zeroizing;
 
+use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::NAME_BYTES_MAX;
 use crate::model::{QueryId, UserEvent};
 use crate::util::lossless;
@@ -286,6 +287,9 @@ pub struct UserEventMessage<'a> {
     /// Payload of the event.
     #[serde(rename = "Payload", borrow, deserialize_with = "payload::deserialize")]
     pub payload: &'a [u8],
+    /// Extension records, among them the event's ID.
+    #[serde(rename = "X", borrow)]
+    pub extensions: Extensions<'a>,
 }
 
 impl<'a> UserEventMessage<'a> {
@@ -301,10 +305,22 @@ impl<'a> UserEventMessage<'a> {
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(Self::TYPE);
         let mut writer = RawWriter(out);
-        writer.map(4).word("CC").bool(self.coalesce);
+        writer
+            .map(4 + self.extensions.map_entries())
+            .word("CC")
+            .bool(self.coalesce);
         writer.word("LTime").uint(self.ltime);
         writer.word("Name").text(&self.name);
         writer.word("Payload").bytes_or_nil(self.payload);
+        self.extensions.write(&mut writer);
+    }
+
+    /// Adds extension records to an event that [`encode`](Self::encode) has written without any into an empty buffer.
+    pub(super) fn append_extensions(encoded: &mut Vec<u8>, extensions: Extensions<'_>) {
+        if let Some(map_header) = encoded.get_mut(1) {
+            *map_header += extensions.map_entries() as u8;
+        }
+        extensions.write(&mut RawWriter(encoded));
     }
 
     /// Decodes the message, type byte included.

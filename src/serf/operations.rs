@@ -41,6 +41,8 @@ enum WaitingOperation {
     Leave(OperationId),
     /// Others have heard of it.
     Left(OperationId),
+    /// No other member has confirmed this node's last events yet.
+    Handover(OperationId),
     /// These operations end, with this error if the broadcast took too long.
     Done(Vec<OperationId>, ClusterError),
 }
@@ -57,6 +59,10 @@ pub(super) struct Operations {
     leave: Leave,
     /// Identifies the first step of a leave while it waits for the accepted events to be sent.
     flush: Option<BroadcastToken>,
+    /// Whether this node is leaving, and no other member has confirmed its last events.
+    has_unconfirmed_events: bool,
+    /// The wait for that confirmation.
+    handover: Option<BroadcastToken>,
     /// Operations that wait for a broadcast.
     waits: HashMap<BroadcastToken, (TimerKey, WaitingOperation)>,
     /// Number of these so far.
@@ -94,7 +100,7 @@ impl Operations {
         self.joins.len() + self.waits.len()
     }
 
-    /// Starts a join. Returns whether it wants old events.
+    /// Starts a join.
     pub(super) fn start_join(
         &mut self,
         cx: &mut Context,
@@ -102,18 +108,17 @@ impl Operations {
         whose: JoinFor,
         addresses: &[String],
         replay: bool,
-    ) -> bool {
+    ) {
         if self.leave != Leave::Alive {
             let failure = "Serf can't Join after Leave or Shutdown".to_owned();
             let failures = Some(JoinFailures(vec![failure]));
             let outcome = Outcome::Joined { count: 0, failures };
             cx.outputs.complete(operation_id, outcome);
-            return false;
+            return;
         }
         self.awaits_cluster = self.is_joining() || cx.gossip.present() == 1;
         let join = cx.gossip.join(cx.now, whose, addresses);
         self.joins.insert(join, (operation_id, replay));
-        replay
     }
 
     /// Cancels the join of an operation, if it is one.
@@ -243,7 +248,13 @@ impl Operations {
                 let deadline = cx.now + propagates;
                 self.continue_by(cx, deadline, left);
             }
-            WaitingOperation::Left(operation_id) => {
+            WaitingOperation::Left(operation_id) if self.has_unconfirmed_events => {
+                let deadline = cx.now + cx.broadcast_timeout();
+                let handover = WaitingOperation::Handover(operation_id);
+                self.handover = Some(self.continue_by(cx, deadline, handover));
+            }
+            WaitingOperation::Left(operation_id) | WaitingOperation::Handover(operation_id) => {
+                self.warn_of_unconfirmed_events();
                 self.leave = Leave::Left;
                 cx.outputs.end_gathering(cx.now);
                 cx.outputs.complete(operation_id, Outcome::Left);
@@ -254,6 +265,28 @@ impl Operations {
                     cx.outputs.complete(operation_id, outcome.clone());
                 }
             }
+        }
+    }
+
+    /// Handles whether the leave has to wait for another member to confirm this node's last events.
+    pub(super) fn handle_handover(
+        &mut self,
+        cx: &mut Context,
+        members: &mut Members,
+        is_pending: bool,
+    ) {
+        self.has_unconfirmed_events = is_pending;
+        if let Some(token) = self.handover.take_if(|_| !is_pending) {
+            self.handle_broadcast(cx, members, token, true);
+        }
+    }
+
+    /// Call this when a leave ends or is cut short.
+    pub(super) fn warn_of_unconfirmed_events(&self) {
+        if self.has_unconfirmed_events {
+            warn!(
+                "serf: Timed out while leaving: no member has confirmed this node's last user events, so they may be lost"
+            );
         }
     }
 

@@ -20,15 +20,6 @@ pub struct EventTally {
     pub queries: u64,
 }
 
-/// Whether an output is a query, and its Lamport time; `None` if it is neither a query nor a user event.
-const fn time_of(output: &Output) -> Option<(bool, u64)> {
-    match output {
-        Output::Event(Event::User(event)) => Some((false, event.ltime)),
-        Output::Event(Event::Query(query)) => Some((true, query.id.ltime)),
-        _ => None,
-    }
-}
-
 /// The queue of outputs.
 #[derive(Debug)]
 pub(crate) struct Outputs {
@@ -77,23 +68,6 @@ impl Outputs {
             act(coalescer);
             let ready = std::iter::from_fn(|| coalescer.poll());
             self.queue.extend(ready.map(Output::Event));
-        }
-    }
-
-    /// Puts the user events and the queries since the output at this place into the order in which they were sent.
-    ///
-    /// All nodes send the newest message of a packet first, and Serf handles the last one first.
-    pub(crate) fn order_since(&mut self, place: usize) {
-        if self.queue.len() < place + 2 {
-            return;
-        }
-        let new = self.queue.make_contiguous().get_mut(place..);
-        let alike = |one: &Output, next: &Output| match (time_of(one), time_of(next)) {
-            (Some((kind, _)), Some((other, _))) => kind == other,
-            _ => false,
-        };
-        for run in new.into_iter().flat_map(|new| new.chunk_by_mut(alike)) {
-            run.sort_by_key(time_of);
         }
     }
 

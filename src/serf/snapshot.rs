@@ -7,6 +7,9 @@
 //! alive: NAME IP:PORT      not-alive: NAME
 //! clock: N                 event-clock: N      query-clock: N
 //! #event-time: N           and #query-time: N, if the clock has passed more than the last one received
+//! #cursor: ID N TIME NAME  the last event of an origin that was delivered, and when it was sent (Unix seconds)
+//! #horizon: TIME           events from before this time are stale (Unix milliseconds)
+//! #cursor-clock: N         the cursors are up to date with this event-clock; a higher one means that Serf has run since
 //! leave                    the node has left; the lines before are void
 //! #run and #end            a node began and ended here; without the second it was killed
 //! # …                      ignored, as are `coordinate:` lines of old agents
@@ -23,7 +26,7 @@
 //! appended. While a slow disk writes, lines are collected for the next write, and if they would make the file too
 //! large, that one replaces it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -127,6 +130,17 @@ impl Clocks {
     }
 }
 
+/// How far the events of one origin have been delivered.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SavedCursor {
+    /// The sequence number of the last event.
+    pub seq: u64,
+    /// When that event was sent, in seconds since the Unix epoch; 0 if that is unknown.
+    pub unix_seconds: u64,
+    /// The sender's name; empty if it is unknown.
+    pub sender: NodeName,
+}
+
 /// The content of a snapshot.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Recovered {
@@ -136,6 +150,12 @@ pub struct Recovered {
     pub failed: BTreeMap<NodeName, SocketAddr>,
     /// Last Lamport times.
     pub clocks: Clocks,
+    /// The cursors, by origin.
+    pub cursors: BTreeMap<u64, SavedCursor>,
+    /// The time before which events are stale, in milliseconds since the Unix epoch.
+    pub horizon: Option<u64>,
+    /// The event clock with which `cursors` are up to date.
+    cursor_clock: u64,
     /// Number of other nodes that were alive when this node left its cluster for good, if it has found none since.
     pub left_behind: usize,
 }
@@ -166,6 +186,14 @@ impl Recovered {
                 };
             }
             "leave" | "coordinate" => {}
+            "#cursor" => return self.apply_cursor(value).is_some(),
+            "#cursor-clock" => {
+                let clock = value
+                    .parse()
+                    .map(|clock| self.cursor_clock = self.cursor_clock.max(clock));
+                return clock.is_ok();
+            }
+            "#horizon" => return value.parse().map(|time| self.horizon = Some(time)).is_ok(),
             _ => {
                 let mut clocks = self.clocks.by_key().into_iter();
                 return match clocks.find(|(name, _)| *name == key) {
@@ -179,6 +207,24 @@ impl Recovered {
             }
         }
         true
+    }
+
+    fn apply_cursor(&mut self, value: &str) -> Option<()> {
+        let mut fields = value.splitn(4, ' ');
+        let origin = u64::from_str_radix(fields.next()?, 16).ok()?;
+        let cursor = SavedCursor {
+            seq: fields.next()?.parse().ok()?,
+            unix_seconds: fields.next()?.parse().ok()?,
+            sender: fields.next()?.into(),
+        };
+        if self
+            .cursors
+            .get(&origin)
+            .is_none_or(|known| known.seq <= cursor.seq)
+        {
+            self.cursors.insert(origin, cursor);
+        }
+        Some(())
     }
 
     /// Names can contain spaces, addresses can't.
@@ -209,6 +255,9 @@ pub struct Snapshot {
     mark: Option<&'static str>,
     known: Recovered,
     clocks_written: Clocks,
+    /// Origins whose cursors have moved since they were last written.
+    moved_cursors: BTreeSet<u64>,
+    horizon_written: Option<u64>,
     /// Lines that are not appended yet.
     pending: String,
     flush_interval: Duration,
@@ -244,6 +293,12 @@ impl Snapshot {
         if known.alive.len() > 1 {
             known.left_behind = 0;
         }
+        // Serf keeps the comments when it appends, but has delivered events that the cursors do not cover.
+        let has_cursors = known.horizon.is_some() || !known.cursors.is_empty();
+        let is_outdated = has_cursors && known.clocks.event > known.cursor_clock;
+        if is_outdated {
+            (known.cursors, known.horizon) = (BTreeMap::new(), None);
+        }
         if unreadable > 0 {
             log::warn!(
                 "serf: {unreadable} lines of the snapshot could not be read and are ignored"
@@ -255,11 +310,13 @@ impl Snapshot {
             last_run: LastRun::of(content),
             mark: None,
             clocks_written: known.clocks,
+            moved_cursors: BTreeSet::new(),
+            horizon_written: known.horizon,
             known,
             pending: String::new(),
             flush_interval: FLUSH_INTERVAL,
             flush_at: (unreadable > 0).then_some(now),
-            broken: unreadable > 0,
+            broken: unreadable > 0 || is_outdated,
             file_bytes: content.len() as u64,
             compact_bytes: COMPACT_BYTES_MIN,
             due: false,
@@ -318,7 +375,7 @@ impl Snapshot {
 
     /// Records the last Lamport times.
     pub fn handle_clocks(&mut self, now: Instant, mut clocks: Clocks) {
-        self.record(now, |snapshot| {
+        self.record_progress(now, |snapshot| {
             let known = snapshot.known.clocks.by_key().into_iter();
             for ((_, known), (_, last)) in known.zip(clocks.by_key()) {
                 *known = (*known).max(*last);
@@ -326,9 +383,39 @@ impl Snapshot {
         });
     }
 
-    /// Makes a change, unless this node leaves, and plans to write it.
+    /// Records how far the events of an origin have been delivered.
+    pub fn handle_cursor(&mut self, now: Instant, origin: u64, mut cursor: SavedCursor) {
+        // A line break in a name could forge lines.
+        if cursor.sender.contains(['\n', '\0']) {
+            cursor.sender = NodeName::default();
+        }
+        self.record_progress(now, |snapshot| {
+            snapshot.known.cursors.insert(origin, cursor);
+            snapshot.moved_cursors.insert(origin);
+        });
+    }
+
+    /// Leaves an origin's cursor out of the next compaction.
+    pub fn forget_cursor(&mut self, origin: u64) {
+        self.known.cursors.remove(&origin);
+        self.moved_cursors.remove(&origin);
+    }
+
+    /// Records the horizon, in milliseconds since the Unix epoch.
+    pub fn handle_horizon(&mut self, now: Instant, horizon: u64) {
+        self.record_progress(now, |snapshot| snapshot.known.horizon = Some(horizon));
+    }
+
+    /// Makes a change and schedules its write, unless this node leaves.
     fn record(&mut self, now: Instant, change: impl FnOnce(&mut Self)) {
         if !self.leaving {
+            self.record_progress(now, change);
+        }
+    }
+
+    /// Like [`record`](Self::record), but a node that will rejoin also records the events that it delivers while it leaves.
+    fn record_progress(&mut self, now: Instant, change: impl FnOnce(&mut Self)) {
+        if !self.leaving || self.after_leave == AfterLeave::Rejoin {
             change(self);
             if !self.due && self.flush_at.is_none() && self.has_news() {
                 self.flush_at = Some(now + self.flush_interval);
@@ -337,7 +424,11 @@ impl Snapshot {
     }
 
     fn has_news(&self) -> bool {
-        !self.pending.is_empty() || self.known.clocks != self.clocks_written || self.broken
+        !self.pending.is_empty()
+            || self.known.clocks != self.clocks_written
+            || !self.moved_cursors.is_empty()
+            || self.known.horizon != self.horizon_written
+            || self.broken
     }
 
     /// Records that this node leaves. The next start ignores everything before, unless the node is to rejoin.
@@ -446,8 +537,42 @@ impl Snapshot {
         }
     }
 
-    /// Writes the clocks that have advanced since they were last written.
+    /// Writes the horizon and the cursors that have changed. They precede the clocks, so that a torn write never leaves an event
+    /// clock that is ahead of them.
+    fn write_cursors(&mut self) {
+        let known = &self.known;
+        if let Some(horizon) = known
+            .horizon
+            .filter(|_| known.horizon != self.horizon_written)
+        {
+            let _ = writeln!(self.pending, "#horizon: {horizon}");
+        }
+        self.horizon_written = known.horizon;
+        let moved = std::mem::take(&mut self.moved_cursors);
+        for (origin, cursor) in moved
+            .iter()
+            .filter_map(|origin| known.cursors.get_key_value(origin))
+        {
+            let SavedCursor {
+                seq,
+                unix_seconds,
+                sender,
+            } = cursor;
+            let _ = writeln!(
+                self.pending,
+                "#cursor: {origin:016x} {seq} {unix_seconds} {sender}"
+            );
+        }
+        let has_cursors = known.horizon.is_some() || !known.cursors.is_empty();
+        if has_cursors && known.cursor_clock < known.clocks.event {
+            let _ = writeln!(self.pending, "#cursor-clock: {}", known.clocks.event);
+            self.known.cursor_clock = known.clocks.event;
+        }
+    }
+
+    /// Writes the cursors and the clocks that have advanced since they were last written.
     fn write_clocks(&mut self) {
+        self.write_cursors();
         let mut now = self.known.clocks;
         let mut before = self.clocks_written;
         before.event_passed = before.event_passed.max(now.event);
@@ -476,6 +601,8 @@ impl Snapshot {
             }
         }
         self.clocks_written = Clocks::default();
+        self.moved_cursors = self.known.cursors.keys().copied().collect();
+        (self.horizon_written, self.known.cursor_clock) = (None, 0);
         self.write_clocks();
         if self.leaving {
             self.pending.push_str("leave\n");

@@ -239,6 +239,7 @@ impl Sessions {
             | Output::QueryRefused { query, .. } => self.queries.asker(*query),
             Output::QueryDone { query } => self.queries.end(*query),
             Output::Event(_)
+            | Output::EventsLost { .. }
             | Output::SeedAnswered { .. }
             | Output::SeedFailed { .. }
             | Output::Evicted { .. } => None,

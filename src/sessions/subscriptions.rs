@@ -153,6 +153,17 @@ impl Subscriptions {
         found
     }
 
+    /// The streams that match any user events, each once.
+    pub(crate) fn find_user_streams(&self) -> Vec<RequestId> {
+        let topics = self.topics.iter();
+        let topics =
+            topics.filter(|(filter, _)| matches!(filter, EventFilter::All | EventFilter::User(_)));
+        let mut found: Vec<_> = topics.flat_map(|(_, streams)| streams).copied().collect();
+        found.sort_unstable();
+        found.dedup();
+        found
+    }
+
     /// Collects the streams that match an event, each once.
     pub(crate) fn find(&self, event: &Event, found: &mut Vec<RequestId>) {
         let (any, named) = match event {

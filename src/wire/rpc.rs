@@ -347,6 +347,17 @@ messages! {
         payload: Bytes<'a>,
     }
 
+    /// Record of a stream, for extended clients only: events are missing.
+    MissingEventsRecord<'a> {
+        /// Number of events. For `events-lost` it is an upper bound.
+        count: u64,
+        /// `events-lost` if the agent never got the events, `events-dropped` if this client read too slowly.
+        #[serde(borrow)]
+        event: Text<'a>,
+        /// For `events-lost`, the node that sent the events, if it is known.
+        sender: Text<'a>,
+    }
+
     /// Record of a stream: a query that the client can answer.
     QueryEventRecord<'a> {
         /// `query`.

@@ -22,6 +22,7 @@ use serfling::rpc::SessionId;
 pub(crate) use churn::run as run_churn;
 
 use crate::client::Client;
+use crate::history::History;
 use crate::ledger::{Ledger, ProcessId};
 use crate::world::World;
 
@@ -30,6 +31,9 @@ use self::keys::Keys;
 const SECOND: Duration = Duration::from_secs(1);
 /// Time between random decisions.
 const TICK: Duration = Duration::from_millis(100);
+
+/// Longest time that an event spends in queues and in transit: rumors and streams expire after 10 s.
+const TRANSIT_MAX: Duration = Duration::from_secs(12);
 
 /// The settings of a simulation.
 #[derive(Debug, Clone, Copy)]
@@ -49,10 +53,9 @@ pub(crate) struct Summary {
     pub(crate) requests: u64,
     pub(crate) records: u64,
     pub(crate) faults: u64,
-    /// Number of user events that had to be delivered, and were.
+    /// Number of deliveries of user events, and the sum of all loss reports.
     pub(crate) deliveries: u64,
-    /// Number of deliveries that were not necessary because of a join or restart.
-    pub(crate) excused: u64,
+    pub(crate) lost: u64,
     /// Number of replaced keys, and of nodes whose keyring had to be repaired.
     pub(crate) rotations: u64,
     pub(crate) repairs: u64,
@@ -100,8 +103,6 @@ enum Later {
     Look(ProcessId),
     /// A node of another cluster gets this address.
     Reuse(SocketAddr),
-    /// An abandoned join must have ended.
-    JoinOver(ProcessId),
 }
 
 pub(crate) struct Chaos {
@@ -111,13 +112,10 @@ pub(crate) struct Chaos {
     weather: Weather,
     clients: BTreeMap<(usize, SessionId), Client>,
     ledger: Ledger,
+    history: History,
     later: Vec<(Instant, Later)>,
     /// Joins that operators repeat until they work.
     joins: BTreeSet<(ProcessId, OperationId)>,
-    /// Processes that repeat their joins by themselves.
-    retrying: BTreeSet<ProcessId>,
-    /// Processes that others are to find, and have not found yet.
-    sought: BTreeSet<ProcessId>,
     /// Leaves that operators started.
     leaves: BTreeSet<(ProcessId, OperationId)>,
     /// Names of events that were sent but not yet accepted, by client and Seq.
@@ -182,10 +180,9 @@ impl Chaos {
             weather,
             clients: BTreeMap::new(),
             ledger: Ledger::default(),
+            history: History::new(TRANSIT_MAX),
             later: Vec::new(),
             joins: BTreeSet::new(),
-            retrying: BTreeSet::new(),
-            sought: BTreeSet::new(),
             leaves: BTreeSet::new(),
             sending: BTreeMap::new(),
             keys: encrypted.then(|| Keys::new(&mut rng, weather)),
@@ -303,7 +300,6 @@ impl Chaos {
             Later::Retire(id) if self.runs(id) => self.retire(id.0),
             Later::Join(id) if self.runs(id) => self.operator_joins(id),
             Later::Reuse(addr) => self.reuse(addr),
-            Later::JoinOver(id) => self.ledger.joined(id),
             Later::Resume(_)
             | Later::Stop(_)
             | Later::Retire(_)

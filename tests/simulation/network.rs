@@ -46,6 +46,8 @@ pub(crate) struct Network {
     masked: HashSet<usize>,
     /// Nodes that only streams reach and leave.
     no_packets: HashSet<usize>,
+    /// Nodes that cannot open TCP connections.
+    no_connections: HashSet<usize>,
     /// Whether packets are encrypted, so that every change is detected.
     pub(crate) encrypted: bool,
 }
@@ -63,6 +65,7 @@ impl Network {
             deaf: HashSet::new(),
             masked: HashSet::new(),
             no_packets: HashSet::new(),
+            no_connections: HashSet::new(),
             encrypted: false,
         }
     }
@@ -85,6 +88,15 @@ impl Network {
         self.no_packets.insert(node);
     }
 
+    /// Blocks the TCP connections that a node opens, but not those that it accepts.
+    pub(crate) fn block_connections(&mut self, node: usize) {
+        self.no_connections.insert(node);
+    }
+
+    pub(crate) fn may_connect(&self, from: usize, to: usize) -> bool {
+        !self.no_connections.contains(&from) && !self.is_masked(to)
+    }
+
     /// Puts a node behind masquerading.
     pub(crate) fn mask(&mut self, node: usize) {
         self.masked.insert(node);
@@ -100,6 +112,7 @@ impl Network {
         self.deaf.clear();
         self.masked.clear();
         self.no_packets.clear();
+        self.no_connections.clear();
     }
 
     pub(crate) fn passes(&self, from: usize, to: usize) -> bool {

@@ -13,6 +13,7 @@ mod agenda;
 mod chaos;
 mod client;
 mod disk;
+mod history;
 mod ledger;
 mod network;
 mod siege;
@@ -166,7 +167,7 @@ fn run(arguments: &Arguments) -> bool {
     }
     println!(
         "{count} seeds of {nodes} nodes and {minutes} min{churn} in {:.0} s, {failed} failed: {} packets, {} MiB, {} \
-         requests, {} records, {} faults, {} events delivered where they were due ({} not due), {} keys replaced ({} nodes \
+         requests, {} records, {} faults, {} events delivered ({} reported as lost), {} keys replaced ({} nodes \
          given them), {} moves ({} addresses reused by strangers), {} clones, {} returns by snapshot alone, {} queries answered by handlers, at most {} s until all was well",
         begin.elapsed().as_secs_f64(),
         total.packets,
@@ -175,7 +176,7 @@ fn run(arguments: &Arguments) -> bool {
         total.records,
         total.faults,
         total.deliveries,
-        total.excused,
+        total.lost,
         total.rotations,
         total.repairs,
         total.moves,
@@ -195,7 +196,7 @@ fn add(total: &mut Summary, run: Summary) {
     total.records += run.records;
     total.faults += run.faults;
     total.deliveries += run.deliveries;
-    total.excused += run.excused;
+    total.lost += run.lost;
     total.rotations += run.rotations;
     total.repairs += run.repairs;
     total.moves += run.moves;

@@ -44,7 +44,7 @@ impl World {
     pub(super) fn connect(&mut self, node: usize, stream: StreamId, to: SocketAddr) {
         self.put_end((node, stream), None, self.now);
         let other = self.reachable(node, to);
-        let Some(other) = other.filter(|other| !self.network.is_masked(*other)) else {
+        let Some(other) = other.filter(|other| self.network.may_connect(node, *other)) else {
             return;
         };
         if let Some(late) = self.network.retransmission(&mut self.rng, OPENING_TIMEOUT) {

@@ -15,7 +15,7 @@ mod streams;
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -40,6 +40,8 @@ use self::streams::End;
 
 /// The gossip port of all nodes.
 const PORT: u16 = 7946;
+/// The wall-clock time at which every simulation begins.
+const WALL_CLOCK: Duration = Duration::from_secs(1_800_000_000);
 /// The address of a router, with no node behind it.
 const ROUTER: usize = 800;
 /// Number of packets that the system keeps for a process that does not read them.
@@ -152,6 +154,7 @@ impl Node {
 /// The simulated network and clock.
 pub(crate) struct World {
     pub(crate) now: Instant,
+    began: Instant,
     pub(crate) network: Network,
     pub(crate) rng: StdRng,
     nodes: Vec<Option<Box<Node>>>,
@@ -193,8 +196,10 @@ pub(crate) struct Told {
 
 impl World {
     pub(crate) fn new(seed: u64) -> Self {
+        let now = Instant::now();
         Self {
-            now: Instant::now(),
+            now,
+            began: now,
             network: Network::new(),
             rng: StdRng::seed_from_u64(seed),
             nodes: Vec::new(),
@@ -282,7 +287,9 @@ impl World {
     }
 
     pub(crate) fn config(&mut self, node: usize) -> SerfConfig {
-        SerfConfig::new(format!("n{node}"), self.address(node))
+        let mut config = SerfConfig::new(format!("n{node}"), self.address(node));
+        config.wall_clock = Some(SystemTime::UNIX_EPOCH + WALL_CLOCK + (self.now - self.began));
+        config
     }
 
     /// Starts a node with the default settings.

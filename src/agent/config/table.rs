@@ -349,8 +349,8 @@ settings! {
         /// Maximum number of open incoming queries, from 64 to 1000000. At the limit, the oldest query from the busiest sender is
         /// dropped.
         "received_queries_max" ="N" => received_queries_max: usize, by |text| within(text, 64, 1000000), unset "derived from the memory budget, up to 8192", since "0.1.0";
-        /// Memory limit for the history of user events that is sent to joining nodes, from 65536 to 5242880.
-        "event_history_bytes" ="BYTES" => event_history_bytes: usize, by |text| within(text, 65536, 5242880), unset "derived from the memory budget, up to 2097152", since "0.1.0";
+        /// Memory limit for recent user events, from which other nodes catch up after an outage, from 0 to 1073741824.
+        "event_history_bytes" ="BYTES" => event_history_bytes: usize, by |text| within(text, 0, 1073741824), unset "derived from the memory budget, up to 4194304", since "0.1.0";
         /// Maximum number of members that this node has heard about but not yet reached, from 256 to 1000000. Must be larger than
         /// the cluster.
         "unverified_nodes_max" ="N" => unverified_nodes_max: usize, by |text| within(text, 256, 1000000), unset "derived from the memory budget, up to 16384", since "0.1.0";

@@ -268,6 +268,13 @@ impl ClusterView {
                 self.queries_ever += 1;
                 ("query", name_and_payload(name, payload))
             }
+            StreamEvent::Lost { sender, count } => {
+                let sender = some_names([sender.as_str()].into_iter());
+                ("events-lost", format!("up to {count} from {sender}"))
+            }
+            StreamEvent::Dropped { count } => {
+                ("events-dropped", format!("{count}: this view was too slow"))
+            }
         };
         self.add_line(at, now, kind, text);
     }

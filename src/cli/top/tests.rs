@@ -78,7 +78,7 @@ const OF_OURS: [(&str, &str, &str); 8] = [
         "queue_bytes=4096 dropped=7 streams=1",
     ),
     ("handlers", "dropped", "0"),
-    ("gossip", "queue_drops", "1"),
+    ("gossip", "events_lost", "1"),
     ("gossip", "packets_in", "100"),
     ("gossip", "packets_out", "200"),
 ];
@@ -155,7 +155,7 @@ fn an_agent_of_the_reference_on_a_terminal_of_the_usual_size() {
     let expected = "\
 n1 at 127.0.0.1:7373  runtime go1.19.8  local health score 0
 members 4: 1 failed, 3 alive, 0 left  events 0.0/s  queries 0.0/s
-dropped: clients -, handlers -, gossip -  packets -/s in, -/s out
+dropped: clients -, handlers -  events lost -  packets -/s in, -/s out
 queued: events 0, queries 0  clients -
 Members 1-4 of 4, by status─────────────────────────────────────────────────────
 NAME  ADDRESS        STATUS         RTT  TAGS
@@ -216,7 +216,7 @@ fn our_agent_tells_more() {
     );
     assert_eq!(
         shown[2],
-        "dropped: clients 7, handlers 0, gossip 1  packets 7.5/s in, 0.0/s out"
+        "dropped: clients 7, handlers 0  events lost 1  packets 7.5/s in, 0.0/s out"
     );
     assert_eq!(
         shown[3],

@@ -173,10 +173,10 @@ fn head(state: &State, height: u16) -> Vec<Line<'static>> {
         format!("  events {events}/s  queries {queries}/s").into(),
     ];
     let third = format!(
-        "dropped: clients {}, handlers {}, gossip {}  packets {packets_in}/s in, {packets_out}/s out",
+        "dropped: clients {}, handlers {}  events lost {}  packets {packets_in}/s in, {packets_out}/s out",
         stat("rpc", "dropped"),
         stat("handlers", "dropped"),
-        stat("gossip", "queue_drops"),
+        stat("gossip", "events_lost"),
     );
     let mut fourth = format!(
         "queued: events {}, queries {}  clients {}",

@@ -362,14 +362,15 @@ impl PushPulls {
         Some((request.from, request.state))
     }
 
-    /// The next push/pull that can be answered with the same state.
-    pub(crate) fn next_alike(&mut self, join: bool) -> Option<StreamId> {
-        let next = self.waiting.pop_back()?;
-        if self.joins(next) == Some(join) {
-            return Some(next);
-        }
-        self.waiting.push_back(next);
-        None
+    /// The state with which another node has begun a push/pull on this stream.
+    pub(crate) fn request(&self, id: StreamId) -> Option<&PushPull> {
+        self.requests.get(&id).map(|request| &request.state)
+    }
+
+    /// Takes the next waiting push/pull, if it can be answered with the same state as the last one.
+    pub(crate) fn next_if(&mut self, is_alike: impl FnOnce(&PushPull) -> bool) -> Option<StreamId> {
+        let next = *self.waiting.back()?;
+        is_alike(self.request(next)?).then(|| self.waiting.pop_back())?
     }
 }
 

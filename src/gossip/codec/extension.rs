@@ -30,12 +30,22 @@ pub enum RecordType {
     /// In an ack: a summary of the responder's membership table.
     MembershipDigest = 1,
     // Event delivery.
+    /// In an event: its origin and sequence number.
+    EventId = 16,
     /// In an event, a Serf state or a challenge response: the name of the node that created it.
     Sender = 17,
     /// In a Serf state or a challenge response: the Lamport floors for a node that has just started.
     Floors = 18,
     /// In a challenge response: the ID of the key operation that the node is running.
     KeyOperation = 19,
+    /// In an ack or a Serf state: a cursor that has moved recently.
+    Head = 20,
+    /// In an ack or a Serf state: a hash of all cursors that are not listed as heads.
+    CursorDigest = 21,
+    /// In an ack or a Serf state: asks the receiver to open an event sync.
+    SyncWanted = 22,
+    /// In a Serf state: which events without an ID the sender wants in the answer.
+    EventsWanted = 23,
     // Queries.
 
     // Dissemination.

@@ -51,6 +51,8 @@ pub const NODES_MAX: u64 = 1024 * 1024;
 /// Longest node in a push/pull, in bytes. One that is longer than [valid ones](super::message::MESSAGE_BYTES_MAX) is skipped, so that
 /// it does not cost the others.
 pub const NODE_BYTES_MAX: usize = 64 * 1024;
+/// Longest request of the delegate, and longest reply, in bytes.
+pub const REQUEST_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Length of the type and length before an encrypted message, in bytes.
 const ENCRYPTED_HEADER_BYTES: usize = 5;
 
@@ -105,6 +107,8 @@ pub enum StreamMessage {
     PushPull(PushPull),
     /// A user message.
     User(Vec<u8>),
+    /// A request of the delegate, or the reply to one.
+    Request(Vec<u8>),
     /// A ping, answered by [`StreamMessage::Ack`].
     Ping {
         /// Sequence number, repeated in the ack.
@@ -369,6 +373,9 @@ impl StreamReader {
                 Ok(Step::Done(StreamMessage::PushPull(push_pull)))
             }
             Stage::User(start, end) => Ok(match self.bytes.get(*start..*end) {
+                Some(message) if kind == MessageType::Request as u8 => {
+                    Step::Done(StreamMessage::Request(message.to_vec()))
+                }
                 Some(message) => Step::Done(StreamMessage::User(message.to_vec())),
                 None => Step::Wait,
             }),
@@ -408,6 +415,13 @@ impl StreamReader {
                 let length = length(header.len, PACKET_BYTES_MAX)?;
                 Step::Next(Stage::User(end, end + length))
             }
+            Some(kind @ MessageType::Request) => {
+                let header: UserHeader = fields(kind, head)?;
+                Step::Next(Stage::User(
+                    end,
+                    end + length(header.len, REQUEST_BYTES_MAX)?,
+                ))
+            }
             Some(kind @ MessageType::Error) => {
                 let message: ErrorMessage<'_> = fields(kind, head)?;
                 Step::Done(StreamMessage::Error(message.error.into_owned()))
@@ -443,6 +457,7 @@ fn begin_message(kind: u8) -> Result<Step, StreamError> {
         Some(
             MessageType::PushPull
             | MessageType::User
+            | MessageType::Request
             | MessageType::Ping
             | MessageType::Ack
             | MessageType::Error,
@@ -616,6 +631,14 @@ pub fn encode_user(message: &[u8], out: &mut Vec<u8>) {
     let len = message.len() as u64;
     UserHeader { len }.encode(out);
     out.extend_from_slice(message);
+}
+
+/// Encodes a request of the delegate or its reply, type byte included.
+pub fn encode_request(message: &[u8]) -> Vec<u8> {
+    let (len, mut out) = (message.len() as u64, Vec::new());
+    UserHeader { len }.encode_as(MessageType::Request, &mut out);
+    out.extend_from_slice(message);
+    out
 }
 
 impl Envelope {

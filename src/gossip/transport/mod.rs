@@ -2,4 +2,5 @@
 
 mod deadline;
 pub(crate) mod reliable;
+mod requests;
 pub(crate) mod streams;

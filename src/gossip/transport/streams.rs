@@ -24,7 +24,7 @@ use crate::gossip::config::Admission;
 use crate::gossip::context::Context;
 use crate::gossip::diagnostics::journal::Tcp;
 use crate::gossip::diagnostics::refusals::{Reason, STREAM};
-use crate::gossip::event::GossipEvent;
+use crate::gossip::event::{GossipEvent, RequestEvent};
 use crate::gossip::timing::Timer;
 use crate::model::{NO_HTTP, NetworkCommand, StreamId, is_http, no_rpc};
 use crate::util::timer_wheel::TimerKey;
@@ -130,6 +130,14 @@ impl Streams {
             Role::Opened(Purpose::Exchange(exchange)) => {
                 Some(matches!(exchange, Exchange::Join(_)))
             }
+            _ => None,
+        }
+    }
+
+    /// The member with which this node has begun a periodic push/pull on this stream.
+    pub(crate) fn partner(&self, id: StreamId) -> Option<&str> {
+        match &self.streams.get(&id)?.role {
+            Role::Opened(Purpose::Exchange(Exchange::Periodic(name))) => Some(name),
             _ => None,
         }
     }
@@ -328,6 +336,7 @@ impl Streams {
                 PushPullHeader::default().encode(&mut question);
                 self.write(cx, id, &question);
             }
+            Purpose::Request => cx.emit(GossipEvent::Request(id, RequestEvent::Connected)),
             Purpose::Exchange(_) => cx.emit(GossipEvent::LocalStateRequested(id)),
             Purpose::Proof { ping, .. } => {
                 let ping = std::mem::take(ping);
@@ -427,7 +436,12 @@ impl Streams {
         let from = stream.peer;
         let belongs = match (&stream.role, &message) {
             (
-                Role::Opened(Purpose::Exchange(_) | Purpose::Ping { .. } | Purpose::Proof { .. }),
+                Role::Opened(
+                    Purpose::Request
+                    | Purpose::Exchange(_)
+                    | Purpose::Ping { .. }
+                    | Purpose::Proof { .. },
+                ),
                 StreamMessage::Error(error),
             ) => {
                 stream.outcome = Some(Tcp::Refuses);
@@ -439,6 +453,7 @@ impl Streams {
                 StreamMessage::Ack { seq, .. },
             ) => seq == sequence,
             (Role::Opened(Purpose::Exchange(_)), StreamMessage::PushPull(_))
+            | (Role::Opened(Purpose::Request) | Role::Accepted, StreamMessage::Request(_))
             | (
                 Role::Accepted,
                 StreamMessage::PushPull(_) | StreamMessage::User(_) | StreamMessage::Ping { .. },

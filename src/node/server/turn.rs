@@ -57,7 +57,9 @@ impl<C: Cluster> Server<C> {
                 .is_some_and(PacketSocket::has_packets)
             || self.handle.has_jobs(self.node.cluster())
             || self.handle.is_stopping() && self.life == Life::Serving
-            || matches!(self.life, Life::Stopping { .. }) && !self.node.connections().has_waiting()
+            || matches!(self.life, Life::Stopping { .. })
+                && !self.is_stop_deferred
+                && !self.node.connections().has_waiting()
             || self.node.has_work()
             || files.is_some_and(|files| files.is_pending(self.node.cluster()))
             || self.may_accept(now)
@@ -342,6 +344,7 @@ impl<C: Cluster> Server<C> {
         let clients_remain = self.node.connections().count() > 0;
         match self.life {
             Life::Serving | Life::Stopped => return,
+            Life::Stopping { .. } if self.is_stop_deferred => return,
             Life::Stopping { until }
                 if (self.node.connections().has_waiting() || self.node.has_untold())
                     && now < until =>

@@ -83,8 +83,10 @@ impl PushPullMessage<'_> {
         for events in slots {
             writer.map(2).word("Events").array(events.len());
             for event in events {
-                writer.map(2).word("Name").text(&event.name);
+                writer.map(2 + event.extensions.map_entries());
+                writer.word("Name").text(&event.name);
                 writer.word("Payload").bytes_or_nil(event.payload);
+                event.extensions.write(&mut writer);
             }
             let ltime = events.first().map_or(0, |event| event.ltime);
             writer.word("LTime").uint(ltime);

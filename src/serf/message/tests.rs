@@ -18,6 +18,7 @@ fn user_events_are_written_and_read() {
         ltime: 1,
         name: "n".into(),
         payload: b"hi",
+        ..UserEventMessage::default()
     };
     let bytes = written(|out| event.encode(out));
     assert_eq!(

@@ -10,6 +10,7 @@ fn user_event<'a>(ltime: u64, name: &'a str) -> UserEventMessage<'a> {
         ltime,
         name: name.into(),
         payload,
+        ..UserEventMessage::default()
     }
 }
 
@@ -36,8 +37,8 @@ fn an_event_is_told_and_passed_on_once() {
 #[test]
 fn events_of_a_packet_are_told_in_the_order_in_which_they_were_sent() {
     let mut scene = Scene::new();
-    // Longer messages come first, and among others the newest.
-    let names = [(12, "deploy 10"), (13, "deploy 9"), (11, "deploy 8")];
+    // Senders put the newest message first.
+    let names = [(13, "deploy 10"), (12, "deploy 9"), (11, "deploy 8")];
     let messages = names.map(|(ltime, name)| {
         let mut message = Vec::new();
         user_event(ltime, name).encode(&mut message);
@@ -262,15 +263,6 @@ fn large_states_leave_little_behind_and_a_newcomer_hears_of_late_events() {
     scene.outputs();
     flood(&mut scene, 7);
     assert_eq!(scene.user_events(), []);
-}
-
-#[test]
-fn where_larger_events_are_configured_more_is_kept() {
-    let mut config = SerfConfig::new("me", addr(1));
-    config.user_event_bytes_max = 9_216;
-    assert_eq!(config.history_bytes(EVENTS_BYTES_MAX), 512 * 9_216);
-    config.event_history_bytes_max = 1 << 40;
-    assert_eq!(config.history_bytes(EVENTS_BYTES_MAX), EVENTS_BYTES_MAX);
 }
 
 #[test]

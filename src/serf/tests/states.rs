@@ -31,6 +31,7 @@ fn large_state(names: &[String]) -> PushPullMessage<'_> {
         name: "e".into(),
         payload: &[7; 400],
         coalesce: false,
+        ..UserEventMessage::default()
     };
     PushPullMessage {
         ltime: 70_000,
@@ -161,6 +162,7 @@ fn a_state_tells_the_time_of_each_kind_of_news() {
             name,
             payload: b"",
             coalesce: false,
+            ..UserEventMessage::default()
         }
         .encode(out);
     });

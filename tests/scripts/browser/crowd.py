@@ -59,7 +59,7 @@ class Agent(http.server.ThreadingHTTPServer):
             return self.coordinates
         if path.startswith("/v1/agent/history"):
             return self.history()
-        gossip = {"snapshot_missing": "2", "outage": "0", "queue_drops": "0"}
+        gossip = {"snapshot_missing": "2", "outage": "0", "events_lost": "0"}
         serf = {"health_score": "0", "encrypted": "true", "intent_queue": "0", "event_queue": "3", "query_queue": "0"}
         missing = {self.members[3]["Name"]: f"from={self.members[0]['Name']},{self.members[6]['Name']}", "old1": "from=", "old2": "from="}
         rpc = {"clients": "3", "streams": "1", "dropped": "0"}

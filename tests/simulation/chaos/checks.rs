@@ -60,7 +60,19 @@ impl Chaos {
     }
 
     fn hear(&mut self, id: ProcessId, event: NodeEvent) {
+        self.history.observe(id, self.world.now, &event);
         match event {
+            NodeEvent::Output(Output::EventsLost { sender, count }) => {
+                self.trace(format_args!(
+                    "n{} has lost {count} events of {sender}",
+                    id.0
+                ));
+                assert!(
+                    !matches!(self.weather, Weather::Calm | Weather::Lossy),
+                    "n{} has lost {count} events of {sender}, which a sync should have repaired",
+                    id.0
+                );
+            }
             NodeEvent::Event(event) => {
                 if let Event::Member(event) = &event {
                     self.assert_no_stranger(id.0, &event.members);
@@ -71,16 +83,7 @@ impl Chaos {
                         event.kind.as_str()
                     ));
                 }
-                let now = self.world.now;
-                self.ledger.told(id, now, &event);
-                let own = format!("n{}", id.0);
-                if let Event::Member(event) = &event
-                    && event.members.iter().any(|member| *member.name != *own)
-                    && self.sought.remove(&id)
-                {
-                    // It joins when it is found, and not when it starts.
-                    self.ledger.joined(id);
-                }
+                self.ledger.told(id, &event);
                 if let Event::Member(event) = &event
                     && event.kind == MemberEventKind::Failed
                 {
@@ -118,16 +121,10 @@ impl Chaos {
                     self.trace(format_args!("n{} has left", id.0));
                     self.after(SECOND, Later::Stop(id));
                 }
-                let joined = matches!(outcome, Outcome::Joined { count: 1.., .. });
-                if joined && !self.joins.contains(&(id, operation_id)) && self.retrying.remove(&id)
+                if self.joins.remove(&(id, operation_id))
+                    && matches!(outcome, Outcome::Joined { count: 0, .. })
                 {
-                    self.ledger.joined(id);
-                }
-                if self.joins.remove(&(id, operation_id)) {
-                    self.ledger.joined(id);
-                    if matches!(outcome, Outcome::Joined { count: 0, .. }) {
-                        self.after(5 * SECOND, Later::Join(id));
-                    }
+                    self.after(5 * SECOND, Later::Join(id));
                 }
             }
             // Answers to queries of closed clients, and events that need real sockets.
@@ -143,12 +140,8 @@ impl Chaos {
         self.resting = true;
         self.world.network.heal();
         self.calm_network();
-        self.later.retain(|(_, later)| {
-            matches!(
-                later,
-                Later::Join(_) | Later::JoinOver(_) | Later::Look(_) | Later::Stop(_)
-            )
-        });
+        self.later
+            .retain(|(_, later)| matches!(later, Later::Join(_) | Later::Look(_) | Later::Stop(_)));
         let nodes: Vec<_> = self.world.running().collect();
         for node in nodes {
             self.world.disks.entry(node).or_default().full = false;
@@ -168,7 +161,8 @@ impl Chaos {
         }
         self.settle_keys();
         self.summary.rest = self.get_well();
-        (self.summary.deliveries, self.summary.excused) = self.ledger.deliveries();
+        let totals = self.history.totals;
+        (self.summary.deliveries, self.summary.lost) = (totals.delivered, totals.reported);
     }
 
     /// Waits until the cluster has recovered. Returns how long that took.
@@ -200,7 +194,7 @@ impl Chaos {
         };
         let wrong = self.clients.values().find_map(late);
         let wrong = wrong.or_else(|| self.world.disagreement());
-        wrong.or_else(|| self.ledger.missing())
+        wrong.or_else(|| self.history.unreported_loss())
     }
 
     /// A stream that lacks events of its node.

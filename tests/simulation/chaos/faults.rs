@@ -14,6 +14,9 @@ impl Chaos {
         if self.chance(0.3) {
             self.have_some_client_act();
         }
+        if self.chance(0.002) {
+            self.send_burst();
+        }
         self.work_on_keys();
         if self.weather == Weather::Calm {
             return;
@@ -137,7 +140,7 @@ impl Chaos {
             1 => disk.tear(&mut self.rng),
             _ => disk.wipe(),
         }
-        self.ledger.forget_before(node);
+        self.history.end(node, None);
     }
 
     /// Many or all nodes die at the same time, and return at the same time.

@@ -10,9 +10,9 @@ use serfling::model::EventFilter;
 use serfling::model::{MemberStatus, Operation};
 use serfling::rpc;
 use serfling::serf::SerfConfig;
-use serfling::serf::internals::Coalescer;
+use serfling::serf::internals::{Coalescer, FLUSH_INTERVAL};
 
-use super::{Chaos, Later, SECOND};
+use super::{Chaos, Later, SECOND, Weather};
 use crate::ledger::ProcessId;
 use crate::world::Owner;
 
@@ -37,15 +37,17 @@ impl Chaos {
         rpc.clients_max = 8;
         let joins_itself = !alone && !sought && self.chance(0.4);
         let agent = self.agent(node, joins_itself);
+        let snapshot = config.snapshot.as_ref().expect("every node has a snapshot");
+        let recovered = snapshot.recovered().clone();
         self.world.spawn_with(node, config, rpc, agent);
         let id = self.id(node).expect("it runs");
         self.slow_disk(id);
         self.trace(format_args!("n{node} starts, run {}", id.1));
-        self.ledger.start(id);
+        self.ledger.processes.insert(id, Default::default());
+        self.history.start(id, now, &recovered);
         self.observe(node);
         if sought {
             self.trace(format_args!("n{node} is to be found"));
-            self.sought.insert(id);
         } else if alone {
             self.trace(format_args!("n{node} is to find the others by itself"));
             self.alone.insert(id);
@@ -53,8 +55,6 @@ impl Chaos {
             self.after(120 * SECOND, Later::Look(id));
         } else if joins_itself {
             self.trace(format_args!("n{node} joins by itself"));
-            self.ledger.process(id).joins += 1;
-            self.retrying.insert(id);
         } else {
             self.operator_joins(id);
         }
@@ -100,6 +100,10 @@ impl Chaos {
         config.gossip.envelope.compress = node.is_multiple_of(3);
         config.coalescer = node.is_multiple_of(2).then(Coalescer::default);
         config.early_done = node.is_multiple_of(5);
+        if self.weather == Weather::Stormy && self.options.seed % 8 == 7 {
+            // Events are evicted before every node has them, and must be reported.
+            config.event_history_bytes_max = 32 * 1024 * (1 + node % 3);
+        }
         if let Some(retention) = self.retention {
             (config.reconnect_timeout, config.tombstone_timeout) = (retention, retention);
         }
@@ -151,7 +155,6 @@ impl Chaos {
         let operation_id = self.world.with(node, |serf, _| {
             serf.start(now, Operation::Join { addresses, replay })
         });
-        self.ledger.process(id).joins += 1;
         self.joins.insert((id, operation_id));
         self.observe(node);
     }
@@ -173,10 +176,10 @@ impl Chaos {
         self.trace(format_args!("n{node} dies"));
         let sound = !self.unsound.remove(&id) && self.up(node);
         self.world.kill(node);
-        self.ledger.end(id, self.world.now, sound);
+        self.ledger.processes.remove(&id);
+        let saved_until = self.world.now - FLUSH_INTERVAL - SECOND / 10;
+        self.history.end(node, sound.then_some(saved_until));
         self.alone.remove(&id);
-        self.retrying.remove(&id);
-        self.sought.remove(&id);
         self.joins.retain(|(of, _)| *of != id);
         self.leaves.retain(|(of, _)| *of != id);
         self.clients.retain(|(of, _), _| *of != node);

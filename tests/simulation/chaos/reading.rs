@@ -6,7 +6,7 @@ use serfling::rpc::{Flushed, Gathered, SessionId};
 use serfling::wire::rpc::Command;
 
 use super::Chaos;
-use super::workload::{HANDLED, HANDLED_WITHIN};
+use super::workload::{COALESCED, HANDLED, HANDLED_WITHIN};
 use crate::client::{Client, EventStream, Read, Subscription, map};
 
 impl Chaos {
@@ -115,15 +115,17 @@ impl Chaos {
                 }
                 if let Some(name) = self.sending.remove(&(key.0, key.1, seq)) {
                     assert_eq!(error, "", "{name}");
-                    self.ledger.accepted(&name);
+                    self.handle_all(key.0);
+                    let is_delivered = self.history.delivered_at(key.0, &name).is_some();
+                    assert!(
+                        is_delivered || name.starts_with(COALESCED),
+                        "{name} was accepted but not delivered"
+                    );
                 }
                 if command == Command::Members {
                     let body = body.expect("a body");
                     let members = crate::client::field(&body, "Members").as_array();
                     assert!(members.is_some_and(|members| !members.is_empty()));
-                }
-                if command == Command::Join {
-                    self.ledger.joined(process);
                 }
             }
             Read::UserEvent { seq, ltime, name } => {

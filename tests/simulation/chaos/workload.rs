@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use rand::RngExt;
 use rmpv::Value;
+use serfling::cluster::Cluster;
 use serfling::rpc::{Peer, Service, SessionId};
 use serfling::wire::rpc::Command;
 
-use super::{Chaos, Later, SECOND};
+use super::Chaos;
 use crate::client::{Client, map};
 
-/// Number of events. If the buffers of events were too small for them, some could be lost by design.
-const EVENTS_MAX: usize = 400;
-
+/// Events with this prefix may be coalesced.
+pub(super) const COALESCED: &str = "c";
 /// Event handlers answer queries with this prefix; clients answer the others.
 pub(super) const HANDLED: &str = "h";
 /// A node's own handler must answer within this time, whatever the network does.
@@ -47,6 +47,25 @@ impl Chaos {
         self.observe(node);
     }
 
+    /// Has a node send events until it has no room for more, or up to a limit that exceeds Serf's window of Lamport times.
+    pub(super) fn send_burst(&mut self) {
+        let Some(node) = self.any_up() else { return };
+        let count = self.rng.random_range(1..700);
+        self.trace(format_args!("n{node} sends up to {count} events"));
+        for _ in 0..count {
+            if !self.world.serf(node).has_room_for_event() {
+                break;
+            }
+            let name = format!("b{}", self.numbers);
+            self.numbers += 1;
+            let sent = self
+                .world
+                .with(node, |serf, now| serf.user_event(now, &name, b"", false));
+            sent.expect("there is room");
+        }
+        self.observe(node);
+    }
+
     pub(super) fn have_some_client_act(&mut self) {
         let busy = self.clients.len();
         if busy > 0 {
@@ -69,9 +88,9 @@ impl Chaos {
         };
         let process = (node, client.run);
         match choice {
-            0..=24 if self.ledger.events() < EVENTS_MAX => {
+            0..=24 => {
                 let coalesce = choice < 5;
-                let name = format!("e{number}");
+                let name = format!("{}{number}", if coalesce { COALESCED } else { "e" });
                 let body = map([
                     ("Name", name.as_str().into()),
                     (
@@ -81,7 +100,6 @@ impl Chaos {
                     ("Coalesce", coalesce.into()),
                 ]);
                 let seq = client.ask(Command::Event, Some(body));
-                self.ledger.sent(process, name.clone(), coalesce);
                 self.sending.insert((node, id, seq), name);
             }
             25..=36 => {
@@ -124,9 +142,9 @@ impl Chaos {
                     ("Replay", number.is_multiple_of(2).into()),
                 ]);
                 client.ask(Command::Join, Some(body));
-                self.ledger.process(process).joins += 1;
-                // This holds even if the client does not wait for the end.
-                self.after(60 * SECOND, Later::JoinOver(process));
+                if number.is_multiple_of(2) {
+                    self.history.allow_replay(node);
+                }
             }
             // Only if it is carried out at once: later the node may run again, and would have to join once more.
             69..=70 if up && client.unanswered() == 0 && self.world.get(other).is_none() => {

@@ -123,6 +123,7 @@ impl Attacker {
                     ltime: rng.random_range(1..500),
                     name,
                     payload: &[b'x'; 400],
+                    ..UserEventMessage::default()
                 };
                 event.encode(out);
             }),

@@ -1,0 +1,409 @@
+//! The event log: a cursor per origin, the delivered events that are kept for other nodes, and the events that wait for their turn.
+//!
+//! This is storage only. It accounts for memory and maintains the digest of the cursors, but decides nothing about delivery.
+//!
+//! Invariants: the retained events of an origin are consecutive, end at its cursor, and have ascending times. Pending events are
+//! beyond the cursor.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use crate::model::NodeName;
+use crate::serf::events::SLOTS;
+
+/// Identifies one run of a sender. It is drawn at random.
+pub(super) type OriginId = u64;
+/// Milliseconds since this node started, negative for earlier times. Other nodes only ever see ages, so clocks need not be synchronized.
+pub(super) type Millis = i64;
+
+/// Memory of a stored event besides its bytes: its queue slot and the allocator's overhead.
+pub(super) const ENTRY_BYTES: usize = 48;
+/// Pending events may take this many bytes even if the history is smaller, so that reordered packets never cause loss.
+const PENDING_BYTES_MIN: usize = 64 * 1024;
+/// Events that a sync has fetched in order may exceed the limit of pending events by as much again, up to this many bytes.
+const CATCH_UP_BYTES_MAX: usize = 1024 * 1024;
+/// Eviction frees this fraction of the capacity at once, which amortizes the search for the largest origin.
+const EVICTION_BATCH_DIVISOR: usize = 64;
+
+/// An encoded event.
+#[derive(Debug)]
+pub(super) struct Entry {
+    /// When the event was sent. The estimate is late by the time that the event spent in transit.
+    pub(super) time: Millis,
+    pub(super) ltime: u64,
+    /// The message as its sender encoded it.
+    pub(super) message: Box<[u8]>,
+}
+
+impl Entry {
+    const fn bytes(&self) -> usize {
+        ENTRY_BYTES + self.message.len()
+    }
+}
+
+/// Delivered events, oldest first.
+#[derive(Debug, Default)]
+struct Retained {
+    entries: VecDeque<Entry>,
+    bytes: usize,
+}
+
+impl Retained {
+    fn push(&mut self, entry: Entry) {
+        self.bytes += entry.bytes();
+        self.entries.push_back(entry);
+    }
+
+    fn pop(&mut self) -> Option<Entry> {
+        let entry = self.entries.pop_front()?;
+        self.bytes -= entry.bytes();
+        if self.entries.len() * 4 < self.entries.capacity() {
+            self.entries.shrink_to(self.entries.len() * 2);
+        }
+        Some(entry)
+    }
+}
+
+/// What this node knows about the events of one origin.
+#[derive(Debug, Default)]
+pub(super) struct Origin {
+    /// The sender's node name. It is empty until event 1 or a sync has brought it.
+    pub(super) name: NodeName,
+    /// The highest sequence number that is known to exist, which may be only a hint.
+    pub(super) head: u64,
+    /// Missing events up to this number have been given up.
+    pub(super) abandoned_through: u64,
+    /// Whether all further events are newer than the horizon.
+    pub(super) is_past_horizon: bool,
+    /// The last event that was delivered or skipped. `None` until it is known where this node's share of the events begins.
+    cursor: Option<u64>,
+    retained: Retained,
+    /// The time of the event before the first retained one, or an upper bound of it.
+    trimmed_at: Millis,
+    pending: BTreeMap<u64, Entry>,
+    /// Whether the origin is listed in [`EventLog::changed`].
+    is_changed: bool,
+}
+
+impl Origin {
+    pub(super) const fn cursor(&self) -> Option<u64> {
+        self.cursor
+    }
+
+    /// The number of the first retained event. It is one past the cursor if there is none.
+    pub(super) fn first_retained(&self) -> u64 {
+        self.cursor.unwrap_or(0) + 1 - self.retained.entries.len() as u64
+    }
+
+    /// The number of the first retained event that was sent at `time` or later.
+    pub(super) fn first_since(&self, time: Millis) -> u64 {
+        let entries = &self.retained.entries;
+        self.first_retained() + entries.partition_point(|entry| entry.time < time) as u64
+    }
+
+    pub(super) fn retained(&self, seq: u64) -> Option<&Entry> {
+        let index = seq.checked_sub(self.first_retained())?;
+        self.retained.entries.get(usize::try_from(index).ok()?)
+    }
+
+    /// When an event up to the cursor was sent. For events that are not retained, this is an upper bound.
+    pub(super) fn time_of(&self, seq: u64) -> Millis {
+        self.retained(seq)
+            .map_or(self.trimmed_at, |entry| entry.time)
+    }
+
+    /// When the event at the cursor was sent.
+    pub(super) fn last_time(&self) -> Millis {
+        self.time_of(self.cursor.unwrap_or(0))
+    }
+
+    /// The pending events with their numbers, in order.
+    pub(super) fn pending(&self) -> impl DoubleEndedIterator<Item = (u64, &Entry)> {
+        self.pending.iter().map(|(seq, entry)| (*seq, entry))
+    }
+
+    /// The pending event that follows the cursor.
+    pub(super) fn next_pending(&self) -> Option<&Entry> {
+        self.pending.get(&(self.cursor? + 1))
+    }
+
+    /// The origin's term of the digest.
+    fn digest(&self, id: OriginId) -> u64 {
+        self.cursor.map_or(0, |cursor| mix(id ^ mix(cursor)))
+    }
+}
+
+/// The finalizer of SplitMix64. Digests are sums of its results, so that they can be updated incrementally.
+pub(super) const fn mix(mut value: u64) -> u64 {
+    value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    value ^ (value >> 31)
+}
+
+/// The events of all origins, and the anonymous events.
+#[derive(Debug, Default)]
+pub(super) struct EventLog {
+    origins: BTreeMap<OriginId, Origin>,
+    /// Events without an ID. They are kept only for push/pulls.
+    anonymous: Retained,
+    capacity: usize,
+    retained_bytes: usize,
+    pending_bytes: usize,
+    digest: u64,
+    /// Origins whose cursors have moved since [`pop_changed`](Self::pop_changed) last returned them.
+    changed: Vec<OriginId>,
+}
+
+impl EventLog {
+    /// Creates a log that holds up to `capacity` bytes.
+    pub(super) fn new(capacity: usize) -> Self {
+        Self {
+            capacity,
+            ..Self::default()
+        }
+    }
+
+    /// The memory of all retained and pending events.
+    pub(super) const fn bytes(&self) -> usize {
+        self.retained_bytes + self.pending_bytes
+    }
+
+    /// Number of origins.
+    pub(super) fn len(&self) -> usize {
+        self.origins.len()
+    }
+
+    pub(super) fn get(&self, id: OriginId) -> Option<&Origin> {
+        self.origins.get(&id)
+    }
+
+    /// Returns an origin, which is added without a cursor if it is unknown.
+    pub(super) fn entry(&mut self, id: OriginId) -> &mut Origin {
+        self.origins.entry(id).or_default()
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (OriginId, &Origin)> {
+        self.origins.iter().map(|(id, origin)| (*id, origin))
+    }
+
+    pub(super) fn cursor(&self, id: OriginId) -> Option<u64> {
+        self.get(id)?.cursor
+    }
+
+    /// A hash of the cursors of all origins except those in `excluded`.
+    pub(super) fn digest(&self, excluded: impl Iterator<Item = OriginId>) -> u32 {
+        let terms = excluded.filter_map(|id| Some(self.get(id)?.digest(id)));
+        terms.fold(self.digest, u64::wrapping_sub) as u32
+    }
+
+    /// Returns an origin whose cursor has moved.
+    pub(super) fn pop_changed(&mut self) -> Option<(OriginId, &Origin)> {
+        loop {
+            let id = self.changed.pop()?;
+            if let Some(origin) = self.origins.get_mut(&id) {
+                origin.is_changed = false;
+                return self.get(id).map(|origin| (id, origin));
+            }
+        }
+    }
+
+    fn set_cursor(&mut self, id: OriginId, cursor: u64) -> &mut Origin {
+        let origin = self.origins.entry(id).or_default();
+        self.digest = self.digest.wrapping_sub(origin.digest(id));
+        origin.cursor = Some(cursor);
+        origin.head = origin.head.max(cursor);
+        self.digest = self.digest.wrapping_add(origin.digest(id));
+        if !std::mem::replace(&mut origin.is_changed, true) {
+            self.changed.push(id);
+        }
+        origin
+    }
+
+    /// Opens the cursor at `seq`, or moves it there, without the events in between. `time` is when event `seq` was sent.
+    pub(super) fn jump(&mut self, id: OriginId, seq: u64, time: Millis) {
+        let origin = self.set_cursor(id, seq);
+        origin.trimmed_at = time;
+        let retained = std::mem::take(&mut origin.retained);
+        let later = origin.pending.split_off(&(seq + 1));
+        let passed = std::mem::replace(&mut origin.pending, later);
+        self.retained_bytes -= retained.bytes;
+        self.pending_bytes -= passed.values().map(Entry::bytes).sum::<usize>();
+    }
+
+    /// Moves the cursor to the next event, which is `seq`, and retains the event.
+    pub(super) fn append(&mut self, id: OriginId, seq: u64, mut entry: Entry) {
+        self.retained_bytes += entry.bytes();
+        let origin = self.set_cursor(id, seq);
+        // Estimates jitter with the time in transit, but searches need ascending times.
+        if let Some(previous) = origin.retained.entries.back() {
+            entry.time = entry.time.max(previous.time);
+        }
+        origin.retained.push(entry);
+        self.evict();
+    }
+
+    /// Stores an event that cannot be delivered yet, if there is room. Returns whether it was stored now.
+    ///
+    /// An event that does not fit is not lost, because a sync fetches it again. `is_catch_up` marks an event that only waits for
+    /// its time slice.
+    pub(super) fn insert_pending(
+        &mut self,
+        id: OriginId,
+        seq: u64,
+        entry: Entry,
+        is_catch_up: bool,
+    ) -> bool {
+        let mut limit = self.capacity.max(PENDING_BYTES_MIN);
+        if is_catch_up {
+            limit = limit.saturating_add(limit.min(CATCH_UP_BYTES_MAX));
+        }
+        let origin = self.origins.entry(id).or_default();
+        if let Some(known) = origin.pending.get_mut(&seq) {
+            known.time = known.time.min(entry.time);
+            return false;
+        }
+        if origin.cursor >= Some(seq) || self.pending_bytes + entry.bytes() > limit {
+            return false;
+        }
+        self.pending_bytes += entry.bytes();
+        origin.pending.insert(seq, entry);
+        self.evict();
+        true
+    }
+
+    /// Removes the first pending event of an origin.
+    pub(super) fn pop_pending(&mut self, id: OriginId) -> Option<(u64, Entry)> {
+        let (seq, entry) = self.origins.get_mut(&id)?.pending.pop_first()?;
+        self.pending_bytes -= entry.bytes();
+        Some((seq, entry))
+    }
+
+    /// Retains an event without an ID, and drops those that Serf's window of Lamport times has passed.
+    pub(super) fn append_anonymous(&mut self, entry: Entry) {
+        let oldest = entry.ltime.saturating_sub(SLOTS as u64);
+        self.retained_bytes += entry.bytes();
+        self.anonymous.push(entry);
+        while let Some(first) = self.anonymous.entries.front()
+            && first.ltime < oldest
+        {
+            self.retained_bytes -= self.anonymous.pop().map_or(0, |entry| entry.bytes());
+        }
+        self.evict();
+    }
+
+    /// The retained events without an ID, from a Lamport time on.
+    pub(super) fn anonymous_since(&self, ltime: u64) -> impl Iterator<Item = &Entry> {
+        let entries = self.anonymous.entries.iter();
+        entries.filter(move |entry| entry.ltime >= ltime)
+    }
+
+    /// The retained events of all origins, from a Lamport time on.
+    pub(super) fn identified_since(&self, ltime: u64) -> impl Iterator<Item = &Entry> {
+        self.origins.values().flat_map(move |origin| {
+            // A sender's Lamport times ascend, so at most `SLOTS` of its events are in Serf's window.
+            let newest_first = origin.retained.entries.iter().rev().take(SLOTS);
+            newest_first.take_while(move |entry| entry.ltime >= ltime)
+        })
+    }
+
+    /// Removes an origin with all its events.
+    pub(super) fn remove(&mut self, id: OriginId) {
+        if let Some(origin) = self.origins.remove(&id) {
+            self.digest = self.digest.wrapping_sub(origin.digest(id));
+            self.retained_bytes -= origin.retained.bytes;
+            self.pending_bytes -= origin.pending.values().map(Entry::bytes).sum::<usize>();
+        }
+    }
+
+    /// Evicts the oldest events of the origin that retains the most, so that a busy sender does not displace the events of quiet ones.
+    fn evict(&mut self) {
+        while self.bytes() > self.capacity && self.retained_bytes > 0 {
+            let origins = self.origins.values_mut();
+            let origins =
+                origins.map(|origin| (&mut origin.retained, Some(&mut origin.trimmed_at)));
+            let all = origins.chain([(&mut self.anonymous, None)]);
+            let Some((retained, mut trimmed_at)) = all.max_by_key(|(retained, _)| retained.bytes)
+            else {
+                return;
+            };
+            let batch = (self.capacity / EVICTION_BATCH_DIVISOR).min(retained.bytes / 2);
+            let kept = retained.bytes.saturating_sub(batch.max(1));
+            while retained.bytes > kept
+                && let Some(entry) = retained.pop()
+            {
+                self.retained_bytes -= entry.bytes();
+                if let Some(trimmed_at) = &mut trimmed_at {
+                    **trimmed_at = entry.time;
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn entry(time: Millis, length: usize) -> Entry {
+        Entry {
+            time,
+            ltime: 1,
+            message: vec![0; length].into(),
+        }
+    }
+
+    #[test]
+    fn busy_origin_does_not_evict_a_quiet_one() {
+        let mut log = EventLog::new(10_000);
+        (1..=5).for_each(|seq| log.append(1, seq, entry(0, 52)));
+        (1..=1000).for_each(|seq| log.append(2, seq, entry(seq as Millis, 52)));
+        assert_eq!(log.get(1).unwrap().first_retained(), 1);
+        let busy = log.get(2).unwrap();
+        let first = busy.first_retained();
+        assert!((900..920).contains(&first), "{first}");
+        assert_eq!(busy.time_of(1), first as Millis - 1);
+    }
+
+    #[test]
+    fn digest_depends_only_on_the_cursors() {
+        let (mut one, mut other) = (EventLog::new(1000), EventLog::new(0));
+        (1..=3).for_each(|seq| one.append(7, seq, entry(0, 1)));
+        other.jump(7, 3, 0);
+        other.jump(8, 1, 0);
+        other.entry(9).head = 4;
+        assert_ne!(one.digest([].into_iter()), other.digest([].into_iter()));
+        assert_eq!(one.digest([8].into_iter()), other.digest([8].into_iter()));
+        other.remove(8);
+        assert_eq!(one.digest([].into_iter()), other.digest([].into_iter()));
+    }
+
+    proptest! {
+        #[test]
+        fn memory_is_accounted_and_bounded_at_any_capacity(
+            capacity in prop_oneof![Just(0usize), 0usize..20_000],
+            steps in proptest::collection::vec((0u8..6, 0u64..4, 0usize..400, -50i64..50), 1..300),
+        ) {
+            let mut log = EventLog::new(capacity);
+            for (step, id, length, time) in steps {
+                let next = log.cursor(id).unwrap_or(0) + 1;
+                match step {
+                    0 | 1 if log.entry(id).next_pending().is_none() => log.append(id, next, entry(time, length)),
+                    2 => drop(log.insert_pending(id, next + length as u64 % 5, entry(time, length), false)),
+                    3 => log.jump(id, next, time),
+                    4 => log.append_anonymous(entry(time, length)),
+                    _ => log.remove(id),
+                }
+                let retained = log.iter().flat_map(|(_, origin)| &origin.retained.entries);
+                let retained: usize = retained.chain(&log.anonymous.entries).map(Entry::bytes).sum();
+                let pending = log.iter().flat_map(|(_, origin)| origin.pending.values());
+                let pending: usize = pending.map(Entry::bytes).sum();
+                prop_assert_eq!((retained, pending), (log.retained_bytes, log.pending_bytes));
+                prop_assert!(retained == 0 || log.bytes() <= capacity);
+                for (_, origin) in log.iter() {
+                    prop_assert!(origin.retained.entries.iter().is_sorted_by_key(|entry| entry.time));
+                }
+            }
+        }
+    }
+}

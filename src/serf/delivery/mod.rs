@@ -1,0 +1,378 @@
+//! Reliable delivery of user events: no duplicates, per-sender FIFO order, catch-up, and no silent loss.
+//!
+//! Each run of a sender is an *origin* with a random ID, and numbers its events from 1. Gossip spreads the events on a best-effort
+//! basis. A receiver keeps one *cursor* per origin, delivers the next event and holds later ones. Anti-entropy repairs the rest:
+//! *summaries* in acks and push/pulls reveal what is missing, and a *sync* over TCP fetches it from the log of another member.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | [`inbox`] | delivery in order, loss reports, the bound on origins |
+//! | [`log`] | cursors and stored events, within `event_history_bytes` |
+//! | [`horizon`] | which events are too old for this node |
+//! | [`gap`] | retries, and when to give up |
+//! | [`sync`], [`exchange`] | when to sync and with which member; the content of a sync |
+//! | [`wire`] | encodings |
+//!
+//! Events of Serf agents, and copies that Serf agents pass on in push/pulls, have no ID. Such *anonymous* events are subject to Serf's
+//! rule alone (see [`History`]). `docs/guarantees.md` states the contract, and `docs/internals.md` explains the design.
+
+mod exchange;
+mod gap;
+mod horizon;
+mod inbox;
+mod log;
+mod sync;
+mod wire;
+
+use std::time::{Duration, Instant, SystemTime};
+
+use self::horizon::{ANCIENT, Horizon, millis};
+use self::inbox::Inbox;
+use self::log::{ENTRY_BYTES, Entry, EventLog, Millis, mix};
+use self::sync::Syncs;
+pub(super) use self::wire::push_sender;
+use self::wire::{EventId, Summary, sender};
+use super::config::SerfConfig;
+use super::context::Context;
+use super::history::History;
+use super::message::UserEventMessage;
+use super::snapshot::{Recovered, SavedCursor, Snapshot};
+use crate::gossip::codec::extension::{Extensions, RecordType};
+use crate::gossip::{Queue, RequestEvent};
+use crate::model::{ClusterError, Event, NodeName, StreamId};
+
+/// The summary in acks is encoded at most this often.
+const SUMMARY_INTERVAL: Duration = Duration::from_millis(20);
+/// A node that has peers runs at least once per probe interval. After this many intervals without a call, it was stalled.
+const STALL_PROBES: u32 = 2;
+
+/// A 64-bit number that does not repeat even if the machine is cloned.
+fn random_id(cx: &mut Context) -> u64 {
+    u64::from(cx.gossip.unguessable()) << 32 | u64::from(cx.gossip.unguessable())
+}
+
+/// Counters and gauges for `stats`.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct DeliveryFigures {
+    pub(super) history_bytes: usize,
+    pub(super) origins: usize,
+    pub(super) gaps: usize,
+    pub(super) lost: u64,
+    pub(super) syncs: u64,
+    pub(super) syncs_failed: u64,
+}
+
+/// Sends, receives and repairs the user events of one node.
+#[derive(Debug)]
+pub(super) struct Delivery {
+    inbox: Inbox,
+    syncs: Syncs,
+    /// The wall-clock time of this node's start, in milliseconds since the Unix epoch.
+    started_unix: Option<Millis>,
+    last_input: Millis,
+    summarized_at: Option<Instant>,
+    /// The node is shutting down. Events are left for its next run.
+    is_stopped: bool,
+    /// Scratch buffers for encoding.
+    records: Vec<u8>,
+    encoded: Vec<u8>,
+}
+
+/// Start, stop and persistence.
+impl Delivery {
+    /// `recovered` is the content of the snapshot, and `returns` tells whether it lists other nodes.
+    pub(super) fn new(config: &SerfConfig, recovered: Option<&Recovered>, returns: bool) -> Self {
+        let since_epoch = |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).ok();
+        let started_unix = config.wall_clock.and_then(since_epoch);
+        let started_unix = started_unix.and_then(|time| Millis::try_from(time.as_millis()).ok());
+        // A time in the future means that the wall clock was set back.
+        let from_unix = |unix: u64| {
+            Some(Millis::try_from(unix).ok()? - started_unix?).filter(|time| *time <= 0)
+        };
+        let mut log = EventLog::new(config.event_history_bytes_max);
+        for (id, saved) in recovered.iter().flat_map(|recovered| &recovered.cursors) {
+            let time = from_unix(saved.unix_seconds.saturating_mul(1000));
+            log.jump(*id, saved.seq.min(wire::SEQ_MAX), time.unwrap_or(ANCIENT));
+            let origin = log.entry(*id);
+            (origin.name, origin.is_past_horizon) = (saved.sender.clone(), true);
+        }
+        while log.pop_changed().is_some() {}
+        let horizon = match recovered.filter(|_| returns) {
+            Some(recovered) => {
+                Horizon::restored(recovered.horizon.and_then(from_unix), config.replay)
+            }
+            None => Horizon::new(config.replay),
+        };
+        Self {
+            inbox: Inbox::new(log, horizon),
+            syncs: Syncs::new(),
+            started_unix,
+            last_input: 0,
+            summarized_at: None,
+            is_stopped: false,
+            records: Vec::new(),
+            encoded: Vec::new(),
+        }
+    }
+
+    /// Stops delivering the events of other nodes. The cursors stay where they are, so the next run gets these events.
+    pub(super) const fn stop(&mut self) {
+        self.is_stopped = true;
+    }
+
+    /// Bounds the number of origins, and records changes in the snapshot. Call it after every input.
+    pub(super) fn persist(&mut self, cx: &Context, snapshot: Option<&mut Snapshot>) {
+        let forgotten = self.inbox.forget_idle(cx);
+        let Some(snapshot) = snapshot else {
+            while self.inbox.log.pop_changed().is_some() {}
+            return;
+        };
+        let to_unix = |time: Millis| u64::try_from(self.started_unix?.saturating_add(time)).ok();
+        forgotten
+            .into_iter()
+            .for_each(|id| snapshot.forget_cursor(id));
+        while let Some((id, origin)) = self.inbox.log.pop_changed() {
+            let cursor = SavedCursor {
+                seq: origin.cursor().unwrap_or(0),
+                unix_seconds: to_unix(origin.last_time()).unwrap_or(0) / 1000,
+                sender: origin.name.clone(),
+            };
+            snapshot.handle_cursor(cx.now, id, cursor);
+        }
+        if self.inbox.horizon.is_fixed()
+            && let Some(horizon) = to_unix(self.inbox.horizon.time())
+        {
+            snapshot.handle_horizon(cx.now, horizon);
+        }
+    }
+
+    pub(super) fn figures(&self) -> DeliveryFigures {
+        DeliveryFigures {
+            history_bytes: self.inbox.log.bytes(),
+            origins: self.inbox.log.len(),
+            gaps: self.inbox.gaps.len(),
+            lost: self.inbox.lost,
+            syncs: self.syncs.opened,
+            syncs_failed: self.syncs.failed,
+        }
+    }
+}
+
+/// Events.
+impl Delivery {
+    /// Sends a user event to all nodes, this one included. Returns the bytes that the event takes in the history.
+    pub(super) fn send(
+        &mut self,
+        cx: &mut Context,
+        history: &mut History,
+        event: &UserEventMessage<'_>,
+    ) -> Result<usize, ClusterError> {
+        let limit = cx.config.user_event_bytes_max;
+        if event.length() > limit {
+            return Err(ClusterError::EventTooLarge(limit));
+        }
+        let id = self.inbox.next_id(cx);
+        self.records.clear();
+        id.encode(&cx.config.name, &mut self.records);
+        self.encoded.clear();
+        event.encode(&mut self.encoded);
+        // The ID does not count, so that every event that Serf accepts is accepted here.
+        if self.encoded.len() > limit {
+            return Err(ClusterError::EncodedEventTooLarge(limit));
+        }
+        UserEventMessage::append_extensions(&mut self.encoded, Extensions::new(&self.records));
+        cx.check_room(&self.encoded)?;
+        self.inbox
+            .deliver_own(cx, history, id, event, &self.encoded);
+        cx.spread(Queue::Events, &self.encoded);
+        Ok(ENTRY_BYTES + self.encoded.len())
+    }
+
+    /// Whether an event has an ID.
+    pub(super) fn is_identified(event: &UserEventMessage<'_>) -> bool {
+        event.extensions.get(RecordType::EventId).is_some()
+    }
+
+    /// Handles a received event, which is encoded as `message`. Returns whether it is new, and should be forwarded.
+    pub(super) fn handle_event(
+        &mut self,
+        cx: &mut Context,
+        history: &mut History,
+        event: &UserEventMessage<'_>,
+        message: &[u8],
+    ) -> bool {
+        if self.is_stopped {
+            return false;
+        }
+        if !history.witness_event(event) {
+            cx.invalid_messages += 1;
+            return false;
+        }
+        if let Some(id) = EventId::decode(event.extensions) {
+            let is_new = self.inbox.handle_event(cx, history, id, event, message);
+            self.inbox.deliver_ready(cx, history);
+            return is_new;
+        }
+        let is_new = history.note_anonymous(event);
+        if is_new {
+            cx.emit(Event::User(event.into()));
+            self.inbox.log.append_anonymous(Entry {
+                time: millis(cx),
+                ltime: event.ltime,
+                message: message.into(),
+            });
+        }
+        is_new
+    }
+
+    /// The retained events from a Lamport time on, in no particular order: the anonymous ones, and on request the others too.
+    pub(super) fn events_since(
+        &self,
+        ltime: u64,
+        with_identified: bool,
+    ) -> impl Iterator<Item = UserEventMessage<'_>> {
+        let log = &self.inbox.log;
+        let identified = with_identified.then(|| log.identified_since(ltime));
+        let entries = log
+            .anonymous_since(ltime)
+            .chain(identified.into_iter().flatten());
+        entries.filter_map(|entry| UserEventMessage::decode(&entry.message).ok())
+    }
+
+    /// A hash of the retained anonymous events from a Lamport time on.
+    pub(super) fn anonymous_digest(&self, ltime: u64) -> u32 {
+        let hashes = self.events_since(ltime, false).map(|event| {
+            let content = [event.name.as_bytes(), event.payload].map(crc32fast::hash);
+            mix(mix(event.ltime) ^ u64::from(content[0]) << 32 ^ u64::from(content[1]))
+        });
+        hashes.fold(0, u64::wrapping_add) as u32
+    }
+}
+
+/// Joins and leaves.
+impl Delivery {
+    pub(super) fn handle_join_started(&mut self, cx: &Context, replay: bool) {
+        self.inbox.horizon.handle_join_started(millis(cx), replay);
+    }
+
+    pub(super) const fn handle_joins_ended(&mut self) {
+        self.inbox.horizon.handle_joins_ended();
+    }
+
+    /// Whether this node has ever had a serfling peer.
+    pub(super) const fn has_met_serfling(&self) -> bool {
+        self.syncs.has_met_serfling()
+    }
+
+    /// Hands this node's events over to another member while the node is leaving. Returns whether the leave has to wait for that.
+    ///
+    /// Serf agents cannot confirm events, so a node that knows no other members does not wait.
+    pub(super) fn hand_over(&mut self, cx: &Context, is_leaving: bool) -> bool {
+        let has_peer =
+            || self.has_met_serfling() && cx.gossip.present() > 1 + cx.gossip.serf_agents();
+        let is_pending = is_leaving && has_peer() && !self.syncs.is_handed_over(&self.inbox);
+        self.syncs.set_handover(cx.now, is_pending);
+        is_pending
+    }
+}
+
+/// Anti-entropy.
+impl Delivery {
+    /// Appends the summary of this node's cursors.
+    pub(super) fn encode_summary(&self, cx: &Context, history: &History, records: &mut Vec<u8>) {
+        let wants_sync = self.syncs.wants_sync(cx, history);
+        self.inbox.summary(cx, wants_sync).encode(records);
+    }
+
+    /// Handles the extension records of a member's ack.
+    pub(super) fn handle_ack(
+        &mut self,
+        cx: &mut Context,
+        peer: &NodeName,
+        records: Extensions<'_>,
+    ) {
+        if cx.gossip.is_serfling(peer) {
+            let summary = Summary::decode(records);
+            self.syncs
+                .handle_summary(cx, &mut self.inbox, peer, &summary, false);
+        }
+    }
+
+    /// Handles the extension records of another node's push/pull state. Those of a Serf agent are empty.
+    pub(super) fn handle_state(&mut self, cx: &mut Context, records: Extensions<'_>) {
+        self.inbox.horizon.fix();
+        if let Some(peer) = sender(records) {
+            let (peer, summary) = ((*peer).into(), Summary::decode(records));
+            self.syncs
+                .handle_summary(cx, &mut self.inbox, &peer, &summary, true);
+        }
+    }
+
+    /// Handles the progress of a sync connection.
+    pub(super) fn handle_sync(
+        &mut self,
+        cx: &mut Context,
+        history: &mut History,
+        stream: StreamId,
+        event: RequestEvent,
+    ) {
+        let (inbox, syncs) = (&mut self.inbox, &mut self.syncs);
+        match event {
+            RequestEvent::Connected => syncs.handle_connected(cx, inbox, history, stream),
+            RequestEvent::Received(_) if self.is_stopped => {
+                cx.gossip
+                    .refuse_request(cx.now, stream, "the node is shutting down");
+            }
+            RequestEvent::Received(message) => {
+                syncs.handle_request(cx, inbox, history, stream, &message)
+            }
+            RequestEvent::Replied(_) if self.is_stopped => {}
+            RequestEvent::Replied(reply) => {
+                syncs.handle_reply(cx, inbox, history, stream, reply.as_deref())
+            }
+        }
+    }
+
+    /// Detects stalls and refreshes the summary in acks. Call it before gossip handles any input.
+    pub(super) fn begin_input(&mut self, cx: &mut Context, history: &History) {
+        let now = millis(cx);
+        let since = std::mem::replace(&mut self.last_input, now);
+        let limit = STALL_PROBES * cx.gossip.timing().probe_interval;
+        if cx.gossip.present() > 1 && u128::from(now.abs_diff(since)) > limit.as_millis() {
+            self.syncs.handle_stall(cx, since);
+            self.inbox.handle_stall(cx);
+        }
+        if self
+            .summarized_at
+            .is_none_or(|at| at + SUMMARY_INTERVAL <= cx.now)
+        {
+            self.summarized_at = Some(cx.now);
+            let mut records = std::mem::take(&mut self.records);
+            records.clear();
+            self.encode_summary(cx, history, &mut records);
+            cx.gossip.set_ack_records(&records);
+            self.records = records;
+        }
+    }
+
+    pub(super) fn handle_timeout(&mut self, cx: &mut Context, history: &mut History) {
+        if !self.is_stopped {
+            self.inbox.handle_timeout(cx, history);
+            self.inbox.deliver_ready(cx, history);
+            self.syncs.handle_timeout(cx, &mut self.inbox);
+        }
+    }
+
+    pub(super) fn poll_timeout(&self, cx: &Context) -> Option<Instant> {
+        if self.is_stopped {
+            return None;
+        }
+        if self.inbox.has_backlog() {
+            return Some(cx.now);
+        }
+        let deadlines = self.inbox.gaps.values().map(|gap| gap.give_up_at);
+        deadlines
+            .chain(self.syncs.poll_timeout(cx, &self.inbox))
+            .min()
+    }
+}

@@ -1,0 +1,386 @@
+//! Wire formats of event delivery: event IDs, summaries and sync messages. `docs/protocol.md` specifies them.
+
+use std::borrow::Cow;
+
+use rmp::decode::read_int;
+
+use super::log::OriginId;
+use crate::gossip::codec::extension::{Extensions, RecordType, push_record};
+use crate::gossip::codec::message::NAME_BYTES_MAX;
+use crate::serf::message::records::{push_numbers, read_numbers};
+use crate::serf::presence::Floors;
+use crate::util::lossless;
+use crate::util::msgpack::RawWriter;
+use crate::util::msgpack::frame::split_text;
+
+/// Higher sequence numbers are invalid, which rules out overflow.
+pub(super) const SEQ_MAX: u64 = u64::MAX / 2;
+/// Most heads in a summary.
+pub(super) const HEADS_MAX: usize = 8;
+/// Most origins that a node tracks, whatever the size of its cluster.
+pub(super) const ORIGINS_MAX: usize = 8192;
+/// Most events in a response.
+pub(super) const EVENTS_MAX: usize = 2048;
+/// Most items in a sync message: cursors, offers, events and headers.
+const ITEMS_MAX: usize = 2 * ORIGINS_MAX + EVENTS_MAX + 64;
+
+/// Identifies an event: its origin, and its position among the origin's events, counted from 1.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct EventId {
+    pub(super) origin: OriginId,
+    pub(super) seq: u64,
+}
+
+impl EventId {
+    /// Appends the records of an event. The first event of an origin also names the sender.
+    pub(super) fn encode(self, sender: &str, records: &mut Vec<u8>) {
+        push_numbers(records, RecordType::EventId, &[self.origin, self.seq]);
+        if self.seq == 1 {
+            push_sender(records, sender);
+        }
+    }
+
+    pub(super) fn decode(records: Extensions<'_>) -> Option<Self> {
+        Self::from_value(records.get(RecordType::EventId)?)
+    }
+
+    fn from_value(value: &[u8]) -> Option<Self> {
+        let [origin, seq] = read_numbers(value)?;
+        (1..=SEQ_MAX).contains(&seq).then_some(Self { origin, seq })
+    }
+}
+
+pub(in crate::serf) fn push_sender(records: &mut Vec<u8>, name: &str) {
+    push_record(records, RecordType::Sender, &lossless::to_bytes(name));
+}
+
+/// The node name in the records of an event, a state or a challenge response.
+pub(in crate::serf) fn sender(records: Extensions<'_>) -> Option<Cow<'_, str>> {
+    records.get(RecordType::Sender).map(lossless::from_bytes)
+}
+
+/// A summary of a node's cursors, which acks and push/pull states carry. It only ever triggers a sync, and moves no cursor.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Summary {
+    /// The cursors that have moved most recently.
+    pub(super) heads: Vec<EventId>,
+    /// A hash of all other cursors; 0 if there are none.
+    pub(super) digest: u32,
+    /// The node needs a sync, but its last attempt to open one has failed.
+    pub(super) wants_sync: bool,
+}
+
+impl Summary {
+    /// Appends the records. A node that has never seen an event adds none.
+    pub(super) fn encode(&self, records: &mut Vec<u8>) {
+        for head in &self.heads {
+            push_numbers(records, RecordType::Head, &[head.origin, head.seq]);
+        }
+        if self.digest != 0 {
+            push_numbers(records, RecordType::CursorDigest, &[self.digest.into()]);
+        }
+        if self.wants_sync {
+            push_record(records, RecordType::SyncWanted, &[]);
+        }
+    }
+
+    pub(super) fn decode(records: Extensions<'_>) -> Self {
+        let heads = records.get_all(RecordType::Head).take(HEADS_MAX);
+        let digest = records.get(RecordType::CursorDigest).and_then(read_numbers);
+        Self {
+            heads: heads.filter_map(EventId::from_value).collect(),
+            digest: digest.map_or(0, |[digest]| digest as u32),
+            wants_sync: records.get(RecordType::SyncWanted).is_some(),
+        }
+    }
+}
+
+/// Asks for the events beyond the requester's cursors.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Request {
+    pub(super) nonce: u64,
+    /// For origins without a cursor, older events are not wanted. In milliseconds.
+    pub(super) max_age: u64,
+    /// The response stops adding events at this size.
+    pub(super) bytes_max: u64,
+    /// All cursors of the requester, sorted by origin.
+    pub(super) cursors: Vec<(OriginId, u64)>,
+}
+
+impl Request {
+    pub(super) fn cursor(&self, origin: OriginId) -> Option<u64> {
+        let index = self.cursors.binary_search_by_key(&origin, |(id, _)| *id);
+        Some(self.cursors.get(index.ok()?)?.1)
+    }
+}
+
+/// What the responder has of an origin for which it is ahead of the requester.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Offer<'a> {
+    pub(super) origin: OriginId,
+    /// The responder's cursor.
+    pub(super) last: u64,
+    /// The first event that the responder retains.
+    pub(super) first_retained: u64,
+    /// The event before the first one that is offered.
+    pub(super) base: u64,
+    /// The age of that event in milliseconds, or a lower bound of it.
+    pub(super) base_age: u64,
+    /// The sender's name. It is empty if the requester has a cursor.
+    pub(super) name: Cow<'a, str>,
+}
+
+/// Answers a [`Request`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Response<'a> {
+    pub(super) nonce: u64,
+    pub(super) floors: Floors,
+    /// Whether some offered events did not fit.
+    pub(super) is_truncated: bool,
+    pub(super) offers: Vec<Offer<'a>>,
+    /// Encoded events in Lamport order, each with its age in milliseconds.
+    pub(super) events: Vec<(u64, &'a [u8])>,
+}
+
+/// What one end of a sync connection sends.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct SyncMessage<'a> {
+    pub(super) from: Cow<'a, str>,
+    /// The intended receiver. Another node may have taken over its address.
+    pub(super) to: Cow<'a, str>,
+    pub(super) request: Option<Request>,
+    pub(super) response: Option<Response<'a>>,
+}
+
+/// The types of the items in a sync message.
+mod item {
+    pub(super) const FROM: u8 = 1;
+    pub(super) const TO: u8 = 2;
+    pub(super) const REQUEST: u8 = 3;
+    pub(super) const CURSOR: u8 = 4;
+    pub(super) const RESPONSE: u8 = 5;
+    pub(super) const OFFER: u8 = 6;
+    pub(super) const EVENT: u8 = 7;
+}
+
+/// Writes items: a type byte and a MessagePack string, which holds numbers and then, optionally, a string.
+struct ItemWriter {
+    out: Vec<u8>,
+    value: Vec<u8>,
+}
+
+impl ItemWriter {
+    fn push(&mut self, kind: u8, numbers: &[u64], text: Option<&[u8]>) {
+        self.value.clear();
+        let mut value = RawWriter(&mut self.value);
+        for number in numbers {
+            value.uint(*number);
+        }
+        if let Some(text) = text {
+            value.bytes(text);
+        }
+        self.out.push(kind);
+        RawWriter(&mut self.out).bytes(&self.value);
+    }
+}
+
+/// Reads `N` numbers and the string after them.
+fn numbers_and_text<const N: usize>(mut value: &[u8]) -> Option<([u64; N], &[u8])> {
+    let mut numbers = [0; N];
+    for number in &mut numbers {
+        *number = read_int(&mut value).ok()?;
+    }
+    Some((numbers, split_text(value)?.0))
+}
+
+fn node_name(bytes: &[u8]) -> Option<Cow<'_, str>> {
+    (bytes.len() <= NAME_BYTES_MAX).then(|| lossless::from_bytes(bytes))
+}
+
+impl<'a> SyncMessage<'a> {
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let (out, value) = Default::default();
+        let mut writer = ItemWriter { out, value };
+        writer.push(item::FROM, &[], Some(&lossless::to_bytes(&self.from)));
+        writer.push(item::TO, &[], Some(&lossless::to_bytes(&self.to)));
+        if let Some(request) = &self.request {
+            let numbers = [request.nonce, request.max_age, request.bytes_max];
+            writer.push(item::REQUEST, &numbers, None);
+            for (origin, seq) in &request.cursors {
+                writer.push(item::CURSOR, &[*origin, *seq], None);
+            }
+        }
+        if let Some(response) = &self.response {
+            let Floors { event, query } = response.floors;
+            let numbers = [response.nonce, event, query, response.is_truncated.into()];
+            writer.push(item::RESPONSE, &numbers, None);
+            for offer in &response.offers {
+                let numbers = [
+                    offer.origin,
+                    offer.last,
+                    offer.first_retained,
+                    offer.base,
+                    offer.base_age,
+                ];
+                writer.push(
+                    item::OFFER,
+                    &numbers,
+                    Some(&lossless::to_bytes(&offer.name)),
+                );
+            }
+            for (age, event) in &response.events {
+                writer.push(item::EVENT, &[*age], Some(event));
+            }
+        }
+        writer.out
+    }
+
+    /// Returns `None` if the message is malformed or has too many items. Items of unknown types are skipped.
+    pub(super) fn decode(mut bytes: &'a [u8]) -> Option<Self> {
+        let mut message = Self::default();
+        for _ in 0..ITEMS_MAX {
+            let Some((kind, rest)) = bytes.split_first() else {
+                if let Some(request) = &mut message.request {
+                    request.cursors.sort_unstable();
+                }
+                return Some(message);
+            };
+            let value;
+            (value, bytes) = split_text(rest)?;
+            message.add(*kind, value)?;
+        }
+        None
+    }
+
+    fn add(&mut self, kind: u8, value: &'a [u8]) -> Option<()> {
+        match kind {
+            item::FROM => self.from = node_name(split_text(value)?.0)?,
+            item::TO => self.to = node_name(split_text(value)?.0)?,
+            item::REQUEST => {
+                let [nonce, max_age, bytes_max] = read_numbers(value)?;
+                self.request = Some(Request {
+                    nonce,
+                    max_age,
+                    bytes_max,
+                    cursors: Vec::new(),
+                });
+            }
+            item::CURSOR => {
+                let [origin, seq] = read_numbers(value).filter(|[_, seq]| *seq <= SEQ_MAX)?;
+                self.request.as_mut()?.cursors.push((origin, seq));
+            }
+            item::RESPONSE => {
+                let [nonce, event, query, is_truncated] = read_numbers(value)?;
+                self.response = Some(Response {
+                    nonce,
+                    floors: Floors { event, query },
+                    is_truncated: is_truncated != 0,
+                    ..Response::default()
+                });
+            }
+            item::OFFER => {
+                let ([origin, last, first_retained, base, base_age], name) =
+                    numbers_and_text(value)?;
+                let is_valid = base <= last && last <= SEQ_MAX && first_retained <= base + 1;
+                let offer = Offer {
+                    origin,
+                    last,
+                    first_retained,
+                    base,
+                    base_age,
+                    name: node_name(name).filter(|_| is_valid)?,
+                };
+                self.response.as_mut()?.offers.push(offer);
+            }
+            item::EVENT => {
+                let ([age], event) = numbers_and_text(value)?;
+                let events = &mut self.response.as_mut()?.events;
+                (events.len() < EVENTS_MAX).then(|| events.push((age, event)))?;
+            }
+            _ => {}
+        }
+        Some(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn message() -> SyncMessage<'static> {
+        SyncMessage {
+            from: "a".into(),
+            to: "b".into(),
+            request: Some(Request {
+                nonce: 1,
+                max_age: 2,
+                bytes_max: 3,
+                cursors: vec![(4, 5)],
+            }),
+            response: Some(Response {
+                nonce: 6,
+                floors: Floors { event: 7, query: 8 },
+                is_truncated: true,
+                offers: vec![Offer {
+                    origin: 9,
+                    last: 12,
+                    first_retained: 10,
+                    base: 11,
+                    base_age: 13,
+                    name: "c".into(),
+                }],
+                events: vec![(14, b"e")],
+            }),
+        }
+    }
+
+    #[test]
+    fn sync_message_matches_its_test_vector() {
+        let bytes = b"\x01\xa2\xa1a\x02\xa2\xa1b\x03\xa3\x01\x02\x03\x04\xa2\x04\x05\
+            \x05\xa4\x06\x07\x08\x01\x06\xa7\x09\x0c\x0a\x0b\x0d\xa1c\x07\xa3\x0e\xa1e";
+        assert_eq!(message().encode(), bytes);
+        let with_unknown_item = [&b"\x63\xa1x"[..], bytes].concat();
+        assert_eq!(SyncMessage::decode(&with_unknown_item), Some(message()));
+    }
+
+    #[test]
+    fn event_id_and_summary_match_their_test_vectors() {
+        let id = EventId {
+            origin: 300,
+            seq: 1,
+        };
+        let mut records = Vec::new();
+        id.encode("n1", &mut records);
+        assert_eq!(records, b"\x10\x04\xcd\x01\x2c\x01\x11\x02n1");
+        assert_eq!(EventId::decode(Extensions::new(&records)), Some(id));
+
+        let summary = Summary {
+            heads: vec![id],
+            digest: 5,
+            wants_sync: true,
+        };
+        records.clear();
+        summary.encode(&mut records);
+        assert_eq!(records, b"\x14\x04\xcd\x01\x2c\x01\x15\x01\x05\x16\x00");
+        assert_eq!(Summary::decode(Extensions::new(&records)), summary);
+    }
+
+    #[test]
+    fn message_with_too_many_items_is_rejected() {
+        assert_eq!(SyncMessage::decode(&b"\x63\xa0".repeat(ITEMS_MAX)), None);
+    }
+
+    proptest! {
+        #[test]
+        fn corrupted_message_never_panics(changes in proptest::collection::vec(any::<(usize, u8)>(), 1..8)) {
+            let mut bytes = message().encode();
+            for (index, byte) in changes {
+                let index = index % bytes.len();
+                bytes[index] = byte;
+            }
+            let _ = SyncMessage::decode(&bytes);
+        }
+    }
+}
