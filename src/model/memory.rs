@@ -88,6 +88,14 @@ impl MemoryBudget {
         self.shares(2, 4 * MIB)
     }
 
+    /// Bytes of past user events in a cluster whose nodes send up to `broadcast_rate` bytes per second.
+    ///
+    /// The history limits the event rate too, so it grows with a rate above the default.
+    pub fn event_history_bytes_at(self, broadcast_rate: usize) -> usize {
+        let scaled = self.shares(2, broadcast_rate / 2);
+        scaled.max(self.event_history_bytes())
+    }
+
     /// Entries in each table that only remembers names or hashes, such as tombstones and the duplicate filter of queries.
     pub fn remembered_entries(self) -> usize {
         self.shares(2, 8 * MIB) / 256

@@ -48,7 +48,8 @@ fn a_member_that_comes_and_goes_is_taken_back() {
         let said_by_serf = |world: &mut World, incarnation| {
             let dead = Message::Claim(Claim::dead("n3", incarnation, "n2"));
             world.inject(0, World::addr(2), dead.to_bytes());
-            world.run(SECOND / 4);
+            // The accusation and the refutation each wait for a gossip round.
+            world.run(SECOND / 2);
         };
         (1..=4).for_each(|incarnation| said_by_serf(&mut world, incarnation));
         assert!(failures(&mut world, 1, 3) >= 2);

@@ -15,10 +15,10 @@ pub(super) fn defaults_for(given: &Settings) -> Settings {
     put_profile(&mut defaults, profile.unwrap_or_default());
     let bytes = given.text("memory_budget_bytes");
     let bytes = bytes.and_then(|bytes| bytes.parse().ok());
-    put_limits(
-        &mut defaults,
-        bytes.map_or_else(default_budget, MemoryBudget::new),
-    );
+    let budget = bytes.map_or_else(default_budget, MemoryBudget::new);
+    let rate = given.text("broadcast_rate");
+    let rate = rate.and_then(|rate| rate.parse().ok());
+    put_limits(&mut defaults, budget, rate.unwrap_or_default());
     defaults
 }
 
@@ -41,13 +41,16 @@ fn put_profile(defaults: &mut Settings, profile: Profile) {
     }
 }
 
-fn put_limits(defaults: &mut Settings, budget: MemoryBudget) {
+fn put_limits(defaults: &mut Settings, budget: MemoryBudget, broadcast_rate: usize) {
     let ceilings = rpc::Config::default();
     let connections = budget.connections();
     for (option, value) in [
         ("memory_budget_bytes", budget.bytes()),
         ("received_queries_max", budget.received_queries()),
-        ("event_history_bytes", budget.event_history_bytes()),
+        (
+            "event_history_bytes",
+            budget.event_history_bytes_at(broadcast_rate),
+        ),
         ("unverified_nodes_max", budget.unverified_nodes()),
         ("rpc_max_clients", connections.min(ceilings.clients_max)),
         (

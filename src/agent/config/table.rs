@@ -245,7 +245,7 @@ settings! {
         "retransmit_mult" ="N" => retransmit_mult: u32, by |text| within(text, 1, 1000), keeps zero, unset "set by the profile", since "0.1.0";
         /// Maximum bytes per second for sending this node's events and queries, summed over all members, 1024 to 1073741824. Above
         /// this rate, events wait and queries are rejected.
-        "broadcast_rate" -"broadcast-rate"="BYTES" => broadcast_rate: usize, by |text| within(text, 1024, 1073741824), keeps zero, unset "set by the profile", since "0.1.0";
+        "broadcast_rate" ="BYTES" => broadcast_rate: usize, by |text| within(text, 1024, 1073741824), keeps zero, unset "set by the profile", since "0.1.0";
         /// Time between full state exchanges over TCP. It grows with the cluster size above 32 nodes.
         "push_pull_interval" ="DURATION" => push_pull_interval: Duration, keeps zero, unset "set by the profile", since "0.1.0";
         /// Maximum UDP payload of gossip, from 548 to 8972. Should not exceed the path MTU minus the IP and UDP headers.
@@ -350,7 +350,7 @@ settings! {
         /// dropped.
         "received_queries_max" ="N" => received_queries_max: usize, by |text| within(text, 64, 1000000), unset "derived from the memory budget, up to 8192", since "0.1.0";
         /// Memory limit for recent user events, from which other nodes catch up after an outage, from 0 to 1073741824.
-        "event_history_bytes" ="BYTES" => event_history_bytes: usize, by |text| within(text, 0, 1073741824), unset "derived from the memory budget, up to 4194304", since "0.1.0";
+        "event_history_bytes" ="BYTES" => event_history_bytes: usize, by |text| within(text, 0, 1073741824), unset "derived from the memory budget, up to 4194304 or half of broadcast_rate", since "0.1.0";
         /// Maximum number of members that this node has heard about but not yet reached, from 256 to 1000000. Must be larger than
         /// the cluster.
         "unverified_nodes_max" ="N" => unverified_nodes_max: usize, by |text| within(text, 256, 1000000), unset "derived from the memory budget, up to 16384", since "0.1.0";

@@ -95,6 +95,8 @@ pub struct Connections {
     cluster_is_full: bool,
     /// The publishers that wait.
     paused_publishers: Vec<SessionId>,
+    /// The publisher that was first when they were last resumed.
+    first_resumed: Option<SessionId>,
     /// Clients with responses to send, or to be closed.
     dirty: VecDeque<SessionId>,
     /// Clients that had only records to send when they were added here.
@@ -128,6 +130,7 @@ impl Connections {
             behind: 0,
             cluster_is_full: false,
             paused_publishers: Vec::new(),
+            first_resumed: None,
             dirty: VecDeque::new(),
             dirty_subscribers: VecDeque::new(),
             ready: VecDeque::new(),

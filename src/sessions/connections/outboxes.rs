@@ -226,14 +226,18 @@ impl Connections {
 
     /// Resumes the waiting publishers once no subscriber is behind and the cluster has room.
     ///
-    /// The order is round robin: the publisher that was paused first is the one that used up the
-    /// room, so it is resumed last.
+    /// The room may suffice for one publisher only, so the first place goes round robin by ID.
     pub(super) fn resume_publishers(&mut self) {
-        if self.behind == 0 && !self.cluster_is_full && !self.paused_publishers.is_empty() {
-            self.paused_publishers.rotate_left(1);
-            for id in std::mem::take(&mut self.paused_publishers) {
-                self.resume(id);
-            }
+        if self.paused_publishers.is_empty() || self.behind > 0 || self.cluster_is_full {
+            return;
+        }
+        let mut publishers = std::mem::take(&mut self.paused_publishers);
+        publishers.sort_unstable();
+        let served = publishers.partition_point(|id| Some(*id) <= self.first_resumed);
+        publishers.rotate_left(served);
+        self.first_resumed = publishers.first().copied();
+        for id in publishers {
+            self.resume(id);
         }
     }
 

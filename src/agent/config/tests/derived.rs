@@ -34,6 +34,16 @@ fn timing_options_override_a_profile_from_a_later_file() {
 }
 
 #[test]
+fn event_history_grows_with_the_broadcast_rate_within_the_memory_budget() {
+    const MIB: usize = 1024 * 1024;
+    for (budget, expected) in [(1024 * MIB, 32 * MIB), (20 * MIB, MIB)] {
+        let rate = 64 * MIB;
+        let options = format!(r#"{{"broadcast_rate": {rate}, "memory_budget_bytes": {budget}}}"#);
+        assert_eq!(config(&options).event_history_bytes, expected);
+    }
+}
+
+#[test]
 fn values_that_cannot_work_are_rejected() {
     for (json, expected) in [
         (
