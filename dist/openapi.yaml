@@ -16,6 +16,9 @@ paths:
     get:
       summary: List all members, including failed and left members
       parameters:
+        - {name: name, in: query, description: A regular expression that must match the whole name, schema: {type: string, format: re2}}
+        - {name: status, in: query, description: "A regular expression that must match the whole status, such as `alive|leaving`", schema: {type: string, format: re2}}
+        - {name: tag, in: query, description: "`NAME=REGEXP`, which must match the whole value of the tag; repeatable", schema: {type: array, items: {type: string, pattern: "^[^=]+="}}}
         - {name: index, in: query, description: "Blocking query: wait until the index differs from this `X-Consul-Index` value", schema: {$ref: "#/components/schemas/Index"}}
         - {name: wait, in: query, description: "Maximum time to block, up to ten minutes. The default is five minutes", schema: {$ref: "#/components/schemas/Duration"}}
       responses:
@@ -242,12 +245,13 @@ paths:
   /v1/query/{name}:
     put: &query
       summary: Send a query, with the request body as its payload
-      description: "With `Accept: text/event-stream`, results are streamed as `ack` and `response` events, followed by `done`."
+      description: "With `Accept: text/event-stream`, replies are streamed as the events `ack`, `response` and `done`, and with `outcomes` also `targets` and `outcome`. Unknown parameters and empty tag filters are rejected."
       parameters:
         - {name: name, in: path, required: true, schema: {type: string, minLength: 1}}
         - {name: timeout, in: query, description: "How long to wait for responses, up to ten minutes", schema: {$ref: "#/components/schemas/Duration"}}
         - {name: node, in: query, description: Target only these nodes, schema: {type: array, items: {type: string}}}
         - {name: tag, in: query, description: "Target only nodes whose tag matches, in the form `NAME=REGEX`", schema: {type: array, items: {type: string, pattern: "^[^=]+="}}}
+        - {name: outcomes, in: query, description: "Report an outcome for every targeted node, retransmit to nodes that do not reply, and return as soon as all outcomes are known. Returns 404 if no member matches", schema: {$ref: "#/components/schemas/Switch"}}
         - {name: ack, in: query, description: Ask nodes to acknowledge the query. The default is true, schema: {$ref: "#/components/schemas/Switch"}}
         - {name: relay-factor, in: query, description: The number of additional nodes that relay each response, schema: {type: integer, minimum: 0, maximum: 255}}
       requestBody:
@@ -268,6 +272,7 @@ paths:
                       type: object
                       required: [Node, Payload]
                       properties: {Node: {type: string}, Payload: {type: string, format: byte}, Text: {type: string}}
+                  Outcomes: {type: array, items: {$ref: "#/components/schemas/Outcome"}, description: Present only if requested}
                   Dropped: {type: integer, description: "The number of results dropped because of the memory limit"}
             text/event-stream: {schema: {type: string}}
         default: {$ref: "#/components/responses/Error"}
@@ -305,6 +310,16 @@ components:
         StatusSeconds: {type: integer, description: "How long the member has had its current status"}
         StatusFrom: {type: string, description: The member that reported the status}
         StatusWhy: {type: string, description: "The likely cause of the failure, as a human-readable phrase"}
+    Outcome:
+      type: object
+      required: [Node, Status, ExitCode, Reason, Output, Truncated]
+      properties:
+        Node: {type: string}
+        Status: {type: string, enum: [ok, failed, no-handler, timed-out, unreachable, down, unknown]}
+        ExitCode: {type: integer, nullable: true, description: "The exit status of the handler, if it is a script that exited normally"}
+        Reason: {type: string, description: A human-readable explanation; may be empty}
+        Output: {type: string, description: "The last 768 bytes of the handler's output"}
+        Truncated: {type: boolean, description: Whether the beginning of the output is missing}
     Coordinate:
       type: object
       required: [Adjustment, Error, Height, Vec]

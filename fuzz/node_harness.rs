@@ -282,15 +282,22 @@ impl Scene {
         .encode(&mut payload);
         let source = addr(usize::from(choices.byte() % 3));
         let mut message = Vec::new();
+        let (filter_count, flags) = (choices.byte(), choices.byte());
+        let extensions = match flags >> 6 {
+            0 => Default::default(),
+            1 => QueryMessage::OUTCOME_REQUEST,
+            2 => QueryMessage::RETRANSMISSION,
+            _ => QueryMessage::OUTCOME_POLL,
+        };
         QueryMessage {
             addr: source.ip(),
             port: source.port(),
             filters: filters
                 .iter()
-                .take(usize::from(choices.byte() % 3))
+                .take(usize::from(filter_count % 3))
                 .map(Vec::as_slice)
                 .collect(),
-            flags: u32::from(choices.byte() % 4),
+            flags: u32::from(flags % 4),
             id: choices.byte().into(),
             ltime: choices.number(),
             name: choices.of(&TEXTS).into(),
@@ -298,6 +305,7 @@ impl Scene {
             relay_factor: choices.byte() % 4,
             source_node: choices.of(&NAMES).into(),
             timeout: choices.of(&[0, 1_000_000_000, u64::MAX / 2]),
+            extensions,
         }
         .encode(&mut message);
         self.user(&message);
@@ -316,6 +324,7 @@ impl Scene {
             id: query.id,
             ltime: query.ltime,
             payload: choices.of(&[&b""[..], b"\x08\x81\xa6Result\xc3", b"\x06\x80"]),
+            extensions: Default::default(),
         }
         .encode(&mut message);
         if choices.byte().is_multiple_of(4) {
@@ -431,9 +440,11 @@ impl Scene {
                 .user_event(self.now, choices.of(&TEXTS), b"ours", false);
             return;
         }
+        let (name, options) = (choices.of(&TEXTS), choices.byte());
         let request = QueryRequest {
-            name: choices.of(&TEXTS).to_owned(),
-            request_ack: choices.byte() & 1 != 0,
+            name: name.to_owned(),
+            request_ack: options & 1 != 0,
+            request_outcomes: options & 2 != 0,
             relay_factor: choices.byte() % 4,
             timeout: choices.of(&[None, Some(Duration::from_secs(1))]),
             ..QueryRequest::default()

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use crate::model::{
     ClusterError, Coordinate, Event, Histogram, Member, NetworkCommand, NetworkEvent, NodeName,
-    Operation, OperationId, Outcome, QueryId, QueryRequest, StatVisitor, StatusSince,
+    Operation, OperationId, Outcome, QueryId, QueryOutcome, QueryRequest, StatVisitor, StatusSince,
 };
 
 /// Gets a histogram: the metric's name, its description, and the durations.
@@ -62,17 +62,28 @@ pub enum Output {
         /// The answer.
         payload: Vec<u8>,
     },
-    /// `from` has received the query and says why it does not answer. An answer may follow all the same.
-    QueryRefused {
+    /// The nodes that a query targets. This is the first output of a query that
+    /// [requests outcomes](QueryRequest::request_outcomes).
+    QueryTargets {
         /// The query, which this node sent.
         query: QueryId,
-        /// Name of the node.
-        from: String,
-        /// The reason, for people.
-        reason: String,
+        /// The names of the nodes, sorted.
+        nodes: Vec<String>,
     },
-    /// The query has reached its deadline, and nothing follows for it. This is reported once for every query that this
-    /// node sent.
+    /// The outcome of a query on one node.
+    ///
+    /// If the query requests outcomes, this is reported exactly once for each target, and for any other node that replies.
+    /// Otherwise only failures are reported, on a best-effort basis.
+    QueryOutcome {
+        /// The query, which this node sent.
+        query: QueryId,
+        /// The name of the node.
+        node: String,
+        /// The outcome.
+        outcome: Box<QueryOutcome>,
+    },
+    /// The query has reached its deadline, or all requested outcomes are known. This is the last output of every query that
+    /// this node sent.
     QueryDone {
         /// The query, which this node sent.
         query: QueryId,
@@ -173,7 +184,7 @@ pub trait Cluster {
     ///
     /// # Errors
     /// [`ClusterError::ReservedQueryName`], [`ClusterError::InvalidFilter`], [`ClusterError::QueryTooLarge`],
-    /// [`ClusterError::TooManyQueries`] and [`ClusterError::QueryRateExceeded`].
+    /// [`ClusterError::NoMatchingMember`], [`ClusterError::TooManyQueries`] and [`ClusterError::QueryRateExceeded`].
     fn query(&mut self, now: Instant, request: QueryRequest) -> Result<QueryId, ClusterError>;
 
     /// Answers a query that arrived as an [`Event::Query`]. A node can answer a query once.
@@ -186,9 +197,20 @@ pub trait Cluster {
     fn respond(&mut self, now: Instant, query: QueryId, payload: &[u8])
     -> Result<(), ClusterError>;
 
-    /// Tells the node that sent a query why this one does not answer it, as far as that node can be told.
-    /// [`respond`](Self::respond) does so itself if the answer is too large.
-    fn refuse(&mut self, now: Instant, query: QueryId, reason: &str) {}
+    /// Whether [`query`](Self::query) honors [`QueryRequest::request_outcomes`]. If not, the server rejects such queries.
+    fn supports_outcomes(&self) -> bool {
+        false
+    }
+
+    /// Reports this node's outcome of a query that arrived as an [`Event::Query`]: a failure, a missing handler, or a success
+    /// without a response. [`respond`](Self::respond) reports success implicitly.
+    ///
+    /// Only the first outcome counts. The call does nothing if the query has expired or its sender does not want the outcome.
+    fn report_outcome(&mut self, now: Instant, query: QueryId, outcome: &QueryOutcome) {}
+
+    /// Stops retransmitting a query whose outcomes nobody waits for anymore, so that it does not start on further nodes.
+    /// Running handlers continue, and [`Output::QueryDone`] follows at the deadline.
+    fn abandon_query(&mut self, now: Instant, query: QueryId) {}
 
     /// Starts an operation that may take time. Its end is reported as [`Output::Completed`].
     fn start(&mut self, now: Instant, operation: Operation) -> OperationId;

@@ -207,6 +207,7 @@ pub(crate) const ROWS: &[Row] = &[
                     id: 1,
                     ltime: 1,
                     payload: b"x",
+                    extensions: Default::default(),
                 }
                 .encode(out)
             })
@@ -222,6 +223,7 @@ pub(crate) const ROWS: &[Row] = &[
                 id: 1,
                 ltime: 1,
                 payload: b"x",
+                extensions: Default::default(),
             }
             .encode(&mut message);
             let (to, name, message) = (gossip::addr(7), "n7", &message[..]);
@@ -278,6 +280,7 @@ pub(crate) const ROWS: &[Row] = &[
                 id,
                 ltime,
                 payload: &payload,
+                extensions: Default::default(),
             }
             .encode(out);
         });
@@ -349,6 +352,7 @@ fn query(at: usize, filters: &[&[u8]]) -> Vec<u8> {
             relay_factor: 0,
             source_node: "node-00009".into(),
             timeout: 1_000_000_000,
+            extensions: Default::default(),
         }
         .encode(out);
     })

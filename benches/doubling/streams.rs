@@ -105,6 +105,7 @@ pub(crate) const ROWS: &[Row] = &[
             relay_factor: 0,
             source_node: "node-00009".into(),
             timeout: 1_000_000_000,
+            extensions: Default::default(),
         }
         .encode(&mut query);
         let mut message = Vec::new();

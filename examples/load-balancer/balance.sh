@@ -1,16 +1,25 @@
 #!/bin/sh
-# Event handler: keeps a load balancer's list of servers in step with the cluster's members of one role.
+# Event handler that keeps the backend list of HAProxy or nginx in sync with the cluster.
 #
 #   serfling agent -tag=role=lb \
 #     -event-handler='member-join,member-update,member-leave,member-failed,member-reap=/etc/serfling/balance.sh'
 #
-# A server is `serfling agent -tag=role=web -tag=port=8080`. Settings, from the agent's environment:
+# Each backend server needs the tag `role`, and the tag `port` unless it listens on port 80:
 #
-#   BALANCE_FORMAT  haproxy or nginx
-#   BALANCE_ROLE    the role of the servers
-#   BALANCE_HEAD    a file that goes in front of the list, such as haproxy.cfg up to the backend's servers
-#   BALANCE_FILE    the file to write; it appears whole, and only when something has changed
-#   BALANCE_RELOAD  a command to run after that
+#   serfling agent -tag=role=web -tag=port=8080
+#
+# The event is only a trigger. Every run rebuilds the list from `members`, so changes that happened while this agent was
+# stopped are picked up too.
+#
+# Environment variables:
+#
+#   BALANCE_FORMAT  haproxy (default) or nginx
+#   BALANCE_ROLE    the value of the servers' `role` tag (default: web)
+#   BALANCE_HEAD    a file to put before the list, such as haproxy.cfg up to the backend's servers
+#   BALANCE_FILE    the file to write; it is replaced atomically, and only if its contents change
+#   BALANCE_RELOAD  a command to run after the file has changed
+#   BALANCE_CLI     the binary that lists members: serfling (default) or serf
+#   SERF_RPC_ADDR, SERF_RPC_AUTH  the agent's RPC address and auth token, if they differ from the defaults
 set -eu
 
 format=${BALANCE_FORMAT:-haproxy}
@@ -18,44 +27,47 @@ role=${BALANCE_ROLE:-web}
 head=${BALANCE_HEAD:-/dev/null}
 file=${BALANCE_FILE:-/etc/haproxy/haproxy.cfg}
 reload=${BALANCE_RELOAD:-systemctl reload haproxy}
+cli=${BALANCE_CLI:-serfling}
 
-case $SERF_EVENT in
-  member-join | member-update) present=1 ;;
-  member-leave | member-failed | member-reap) present=0 ;;
-  *) exit 0 ;;
-esac
+# An agent that has just started may not serve RPC yet, and lists only itself until it has rejoined. Wait a few seconds for
+# that, so that restarting the agent does not empty an existing list.
+for _ in 1 2 3 4 5; do
+  if all=$("$cli" members 2>/dev/null); then
+    if [ ! -s "$file" ] || [ "$(printf '%s\n' "$all" | wc -l)" -gt 1 ]; then break; fi
+  fi
+  sleep 1
+done
 
-# What is known is a line for each server: name, address with port. Standard input is what has changed: name, address,
-# role and tags, with tabs between. Any member may say anything of itself, and one wrong line makes the proxy refuse them
-# all: whoever has a name that could be taken for more than a name, or a port that is none, is left out.
-known=$file.servers
-touch "$known"
-awk -F '\t' -v known="$known" -v role="$role" -v present="$present" '
-  BEGIN { while ((getline line < known) > 0) { split(line, part, " "); server[part[1]] = part[2] } }
-  $1 !~ /^[A-Za-z0-9._-]+$/ { next }
-  { delete server[$1] }
-  present && $3 == role {
+# If this fails, the script exits and the file stays as it is.
+members=$("$cli" members -status=alive -tag="role=$role" -name='[A-Za-z0-9._-]+')
+
+# One line per server: name, address:port. Names and tags are untrusted, and one invalid line makes the proxy reject the
+# whole file, so members with an unusual name or an invalid port are skipped.
+servers=$(printf '%s\n' "$members" | awk '
+  $1 ~ /^[A-Za-z0-9._-]+$/ && $2 ~ /^[][0-9a-f.:]+$/ && $3 == "alive" {
+    tags = $0
+    sub(/^[^ ]+ +[^ ]+ +[^ ]+ +/, "", tags)
+    sub(/ +$/, "", tags)
     port = 80
-    count = split($4, tags, ",")
-    for (i = 1; i <= count; i++) if (tags[i] ~ /^port=/) port = substr(tags[i], 6)
+    count = split(tags, tag, ",")
+    for (i = 1; i <= count; i++) if (tag[i] ~ /^port=/) port = substr(tag[i], 6)
     if (port !~ /^[1-9][0-9]?[0-9]?[0-9]?[0-9]?$/ || port + 0 > 65535) next
-    server[$1] = (index($2, ":") ? "[" $2 "]" : $2) ":" port
+    sub(/:[0-9]+$/, "", $2)
+    print $1, $2 ":" port
   }
-  END { for (name in server) print name, server[name] }
-' | sort > "$known.new"
-mv "$known.new" "$known"
+' | sort)
 
-# There may be passwords in it: it keeps its mode and its owner.
+# The file may contain passwords, so preserve its mode and owner.
 umask 077
 if [ -e "$file" ]; then cp -p "$file" "$file.new"; fi
 {
   cat "$head"
   case $format in
-    haproxy) awk '{ print "    server " $1 " " $2 " check" }' "$known" ;;
+    haproxy) printf '%s' "$servers" | awk '{ print "    server " $1 " " $2 " check" }' ;;
     nginx)
       echo "upstream $role {"
-      # An upstream without a server is an error.
-      awk '{ print "    server " $2 ";  # " $1 } END { if (NR == 0) print "    server 127.0.0.1:9 down;" }' "$known"
+      # nginx rejects an upstream without servers.
+      printf '%s' "$servers" | awk '{ print "    server " $2 ";  # " $1 } END { if (NR == 0) print "    server 127.0.0.1:9 down;" }'
       echo "}"
       ;;
   esac

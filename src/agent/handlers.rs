@@ -16,6 +16,7 @@
 //! Source: hashicorp/serf, `cmd/serf/command/agent/event_handler.go` and `invoke.go`.
 
 mod invocation;
+mod outcomes;
 mod queue;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -28,9 +29,10 @@ use signal_hook::consts::{SIGKILL, SIGTERM};
 pub use self::invocation::EventScript;
 pub(super) use self::invocation::child;
 pub(crate) use self::invocation::tags;
-use self::queue::{Candidate, Queue};
-use crate::model::{Event, HandlerFigures, Histogram, MemoryBudget, QueryId};
-use crate::reactor::ChildEvent;
+use self::outcomes::{PendingOutcomes, outcome_of};
+use self::queue::{Candidate, Queue, matching_commands};
+use crate::model::{Event, HandlerFigures, Histogram, MemoryBudget, QueryId, QueryOutcome};
+use crate::reactor::{ChildError, ChildEvent};
 
 /// A command that runs longer than this is logged as slow (Serf's `warnSlow`).
 const SLOW: Duration = Duration::from_secs(1);
@@ -72,9 +74,11 @@ pub enum HandlerCommand {
         query: QueryId,
         /// Its name, for the log.
         name: String,
-        /// The answer, or the reason why there is none.
-        payload: Result<Vec<u8>, String>,
+        /// The response.
+        payload: Vec<u8>,
     },
+    /// Report the outcome of a query whose handlers have all finished.
+    Outcome(QueryId, QueryOutcome),
 }
 
 /// A command that runs or has left jobs in the background.
@@ -93,7 +97,9 @@ struct Run {
     errors: Tail,
     started: Instant,
     /// `None` while its process runs.
-    result: Option<Result<(), String>>,
+    result: Option<Result<(), ChildError>>,
+    /// Whether the result has been added to the outcome of its query.
+    is_recorded: bool,
     /// What happens next if nothing else does, and when.
     due: Option<(Instant, Due)>,
 }
@@ -121,6 +127,8 @@ enum Due {
     Warning,
     Termination,
     Kill,
+    /// The outcome stops waiting for background jobs. The response waits for their output until the given time.
+    Outcome(Instant),
     /// Its output counts as complete.
     Report,
 }
@@ -147,6 +155,7 @@ pub struct Handlers {
     /// When the next query stops waiting for that job.
     query_starts: Option<Instant>,
     jobs: BTreeMap<u64, Job>,
+    outcomes: PendingOutcomes,
     next_job: u64,
     /// The first job that was started during shutdown.
     first_draining_job: Option<u64>,
@@ -199,18 +208,32 @@ impl Handlers {
         self.figures().queued == 0 && !jobs.any(|(_, job)| job.running().is_some())
     }
 
+    /// Whether any handler matches the event.
+    pub fn matches(&self, event: &Event) -> bool {
+        self.scripts.iter().any(|script| script.matches(event))
+    }
+
     /// Handles an event.
     pub fn handle_event(&mut self, now: Instant, event: Event) {
-        if !self.scripts.iter().any(|script| script.matches(&event)) {
+        if !self.matches(&event) {
             return;
         }
         let sequence = self.next_sequence;
         self.next_sequence += 1;
-        self.queue_for(&event).push(sequence, event);
+        // A query keeps the handlers that it had on arrival, because its outcome waits for exactly those.
+        let mut commands = None;
+        if let Event::Query(query) = &event {
+            let matching = commands.insert(matching_commands(&self.scripts, &event));
+            self.outcomes.expect(query.id, matching.len());
+        }
+        self.queue_for(&event).push(sequence, event, commands);
         while self.queued() > QUEUE_MAX || self.queued_bytes() > self.memory.handler_queue_bytes() {
             let queues = [&mut self.events, &mut self.queries].into_iter();
-            if let Some(queue) = queues.min_by_key(|queue| queue.oldest().unwrap_or(u64::MAX)) {
-                queue.drop_oldest();
+            let oldest = queues.min_by_key(|queue| queue.oldest().unwrap_or(u64::MAX));
+            if let Some(Event::Query(query)) = oldest.and_then(Queue::drop_oldest).as_deref() {
+                let outcome = self.outcomes.discard(query.id);
+                self.commands
+                    .push_back(HandlerCommand::Outcome(query.id, outcome));
             }
             self.counters.dropped += 1;
             error!(
@@ -303,6 +326,7 @@ impl Handlers {
             errors: Tail::default(),
             started: now,
             result: None,
+            is_recorded: false,
             due: Some(due),
         };
         self.commands.push_back(HandlerCommand::Launch {
@@ -337,7 +361,7 @@ impl Handlers {
 
     /// Handles the end of a command's process: success, or the reason of the failure. What it left in the background may
     /// go on to print.
-    fn handle_exit(&mut self, now: Instant, number: u64, result: Result<(), String>) {
+    fn handle_exit(&mut self, now: Instant, number: u64, result: Result<(), ChildError>) {
         let job = self
             .jobs
             .get_mut(&number)
@@ -353,15 +377,20 @@ impl Handlers {
         self.counters.failed += u64::from(result.is_err());
         let took = now.saturating_duration_since(run.started);
         self.times.add(took);
-        let complete = match &*run.event {
+        let settled = now + BACKGROUND_WAIT;
+        run.due = Some(match &*run.event {
             Event::Query(query) if result.is_ok() => {
                 let left = query.deadline.saturating_duration_since(now);
-                now + left - ANSWER_MARGIN.min(left / 4)
+                let complete = now + left - ANSWER_MARGIN.min(left / 4);
+                if settled < complete {
+                    (settled, Due::Outcome(complete))
+                } else {
+                    (complete, Due::Report)
+                }
             }
-            _ => now + BACKGROUND_WAIT,
-        };
+            _ => (settled, Due::Report),
+        });
         run.result = Some(result);
-        run.due = Some((complete, Due::Report));
         let (command, event) = (Arc::clone(command), Arc::clone(&run.event));
         let awaited = self.awaited.filter(|(awaited, _)| *awaited == number);
         if let Some((_, until)) = awaited {
@@ -385,6 +414,7 @@ impl Handlers {
 
     /// Reports a command's result: answers its query, and logs what is to be known.
     fn report(&mut self, number: u64) {
+        let outcome = self.record_outcome(number);
         let Some(job) = self.jobs.get_mut(&number) else {
             return;
         };
@@ -408,16 +438,14 @@ impl Handlers {
             Some(Err(error)) => {
                 let printed = last_lines(if errors.is_empty() { &output } else { &errors });
                 error!(subject = *command; "agent: Error invoking script '{command}': {error}{printed}");
-                // Other handlers of the event, which may answer, would have it too.
-                (Arc::strong_count(&run.event) == 1)
-                    .then(|| Err(format!("a handler failed: {error}")))
+                None
             }
             _ => {
                 if !errors.is_empty() {
                     let printed = last_lines(&errors);
                     warn!(subject = *command; "agent: Script '{command}' printed errors{printed}");
                 }
-                (!output.is_empty() && !self.is_preceded(number, &run.event)).then_some(Ok(output))
+                (!output.is_empty() && !self.is_preceded(number, &run.event)).then_some(output)
             }
         };
         if let (Event::Query(query), Some(payload)) = (&*run.event, answer) {
@@ -427,6 +455,28 @@ impl Handlers {
                 payload,
             });
         }
+        // After the response, because the sender stops listening once it has all outcomes.
+        self.commands.extend(outcome);
+    }
+
+    /// Adds the result of an exited handler to the outcome of its query, once. Returns the report if it was the last handler.
+    fn record_outcome(&mut self, number: u64) -> Option<HandlerCommand> {
+        let run = self.jobs.get_mut(&number)?.run.as_mut()?;
+        let (Event::Query(query), Some(result)) = (&*run.event, &run.result) else {
+            return None;
+        };
+        if std::mem::replace(&mut run.is_recorded, true) {
+            return None;
+        }
+        let has_errors = result.is_err() && !run.errors.bytes.is_empty();
+        let tail = if has_errors {
+            &mut run.errors
+        } else {
+            &mut run.output
+        };
+        let outcome = outcome_of(result).with_output(tail.bytes.make_contiguous());
+        let combined = self.outcomes.record(query.id, outcome)?;
+        Some(HandlerCommand::Outcome(query.id, combined))
     }
 
     /// Whether an earlier handler of the event answers, but its answer is not complete.
@@ -448,6 +498,10 @@ impl Handlers {
                 self.report(number);
                 continue;
             }
+            if let Due::Outcome(_) = due {
+                let outcome = self.record_outcome(number);
+                self.commands.extend(outcome);
+            }
             let Some(Job {
                 command,
                 run: Some(run),
@@ -468,6 +522,7 @@ impl Handlers {
                         .push_back(HandlerCommand::Signal(number, SIGTERM));
                     Some((now + GRACE, Due::Kill))
                 }
+                Due::Outcome(complete) => Some((complete, Due::Report)),
                 Due::Kill | Due::Report => {
                     self.commands
                         .push_back(HandlerCommand::Signal(number, SIGKILL));

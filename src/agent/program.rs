@@ -22,7 +22,7 @@ use super::log::{LogControl, say_error};
 use super::metrics::{self, Reporter};
 use super::systemd::NOTIFY_VARIABLE;
 use crate::cluster::{Cluster, Output};
-use crate::model::{Operation, OperationId, Outcome, Tags};
+use crate::model::{Event, Operation, OperationId, Outcome, QueryOutcome, Tags};
 use crate::node::{Node, NodeEvent};
 use crate::reactor::ChildSpec;
 #[cfg(feature = "mdns")]
@@ -303,6 +303,15 @@ impl Program {
 
     /// Handles an event of the node.
     pub fn handle_event(&mut self, now: Instant, event: NodeEvent, node: &mut Node<Serf>) {
+        if let NodeEvent::Event(received @ Event::Query(query)) = &event {
+            if self.handlers.matches(received) {
+                // One handler may respond before another one fails.
+                node.with_cluster(now, |serf| serf.defer_outcome(query.id));
+            } else if !node.has_responder(query) {
+                let outcome = QueryOutcome::no_handler();
+                node.with_cluster(now, |serf| serf.report_outcome(now, query.id, &outcome));
+            }
+        }
         match event {
             NodeEvent::Signal(SIGUSR1) => say_error(&metrics::block(node)),
             NodeEvent::Signal(signal) => {
@@ -423,17 +432,18 @@ impl Program {
                     query,
                     name,
                     payload,
-                } => node.with_cluster(now, |serf| match payload {
-                    Ok(payload) => {
-                        if let Err(error) = serf.respond(now, query, &payload) {
-                            let length = payload.len();
-                            warn!(
-                                "agent: Failed to respond to query 'query: {name}': {error} (the response is {length} bytes)"
-                            );
-                        }
+                } => {
+                    let sent = node.with_cluster(now, |serf| serf.respond(now, query, &payload));
+                    if let Err(error) = sent {
+                        let length = payload.len();
+                        warn!(
+                            "agent: Failed to respond to query 'query: {name}': {error} (the response is {length} bytes)"
+                        );
                     }
-                    Err(reason) => serf.refuse(now, query, &reason),
-                }),
+                }
+                HandlerCommand::Outcome(query, outcome) => {
+                    node.with_cluster(now, |serf| serf.report_outcome(now, query, &outcome));
+                }
             }
         }
         let (figures, stats) = (self.handlers.figures(), node.owner_stats());

@@ -42,6 +42,8 @@ pub(super) struct Arguments {
     flags: Vec<(&'static str, String)>,
     /// The arguments after the flags.
     pub(super) words: Vec<OsString>,
+    /// Whether `--` ended the flags, so that the arguments are meant literally.
+    pub(super) has_separator: bool,
     /// What is odd about them, in words for the user.
     pub(super) warnings: Vec<String>,
 }
@@ -56,6 +58,7 @@ pub(super) fn parse(spec: &'static CommandSpec, given: &[OsString]) -> Result<Pa
         known: spec.all_flags().collect(),
         flags: Vec::new(),
         words: Vec::new(),
+        has_separator: false,
         warnings: Vec::new(),
     };
     let mut rest = given.iter();
@@ -63,6 +66,7 @@ pub(super) fn parse(spec: &'static CommandSpec, given: &[OsString]) -> Result<Pa
         while let Some(flag) = rest.as_slice().first().and_then(|word| flag_of(word)) {
             rest.next();
             if flag == "-" {
+                arguments.has_separator = true;
                 break;
             }
             arguments.take_flag(&text_of(flag), &mut rest)?;
@@ -195,7 +199,9 @@ impl Arguments {
         }
         if let Words::Named(_) = self.spec.words {
             let text = "is treated as an argument, because flags must come before arguments";
-            let warning = (!late.is_empty()).then(|| format!("{} {text}", quoted(&late)));
+            let is_literal = self.has_separator || words.iter().any(|word| word == "--");
+            let warning =
+                (!late.is_empty() && !is_literal).then(|| format!("{} {text}", quoted(&late)));
             self.warnings.extend(warning);
         } else if !words.is_empty() {
             let has_flags = words.iter().skip(1).any(|word| flag_of(word).is_some());

@@ -1,7 +1,7 @@
 //! `event` sends a user event; `query` asks the cluster and prints the answers; `monitor` prints the agent's log and events as
 //! they arrive.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::io::IsTerminal;
 use std::net::IpAddr;
 use std::ops::ControlFlow;
@@ -13,7 +13,7 @@ use super::output::{Format, is_read, print, print_after, print_error, some_names
 use super::printable::{line, quoted};
 use super::rpc::{Answers, LOOK_UP, ask, call_failed, connect, name_and_payload, watch_interrupt};
 use super::texts::with_hint;
-use super::{CliError, Result, fail, printable};
+use super::{CliError, Result, fail, outcomes, printable};
 use crate::client::{Client, ClientError, QueryReply, StreamEvent, Subscription};
 use crate::model::{Member, QueryRequest, VersionRange};
 
@@ -37,6 +37,9 @@ pub(super) fn query(arguments: &Arguments) -> Result {
     };
     let request = request(arguments)?;
     let mut client = connect(arguments)?;
+    if request.request_outcomes {
+        return outcomes::run(&mut client, &request, format);
+    }
     let asked_nobody = asks_nobody(&mut client, &request)?;
     let show = |line: String| {
         if format == Format::Text {
@@ -49,34 +52,27 @@ pub(super) fn query(arguments: &Arguments) -> Result {
             None if std::mem::take(&mut is_first) => {
                 show(format!("Query '{}' dispatched", line(&request.name)));
             }
-            None | Some(QueryReply::Done) => {}
+            None | Some(QueryReply::Targets { .. } | QueryReply::Done) => {}
             Some(QueryReply::Ack { from }) => show(format!("Ack from '{}'", line(from))),
             Some(QueryReply::Response { from, payload }) => {
                 let shown = printable::bytes(payload.strip_suffix(b"\n").unwrap_or(payload));
                 show(format!("Response from '{}': {shown}", line(from)));
             }
-            Some(QueryReply::Refusal { from, reason }) => {
-                let (from, reason) = (line(from), line(reason));
-                print_error(&format!("No answer from '{from}': {reason}"));
+            Some(QueryReply::Outcome { from, outcome }) => {
+                let (from, details) = (line(from), outcomes::details(outcome));
+                print_error(&format!("No response from '{from}': {}", line(&details)));
             }
         }
         ControlFlow::Continue(())
     })?;
     let (acks, responses) = (&answers.acks, &answers.responses);
     if format == Format::Json {
-        let text = |payload| String::from_utf8_lossy(payload).into_owned();
-        let responses = responses
-            .iter()
-            .map(|(from, payload)| (from, text(payload)));
-        print(&to_json(&serde_json::json!({
-            "Acks": (!acks.is_empty()).then(|| acks.keys().collect::<Vec<_>>()),
-            "Responses": responses.collect::<BTreeMap<_, _>>(),
-        }))?);
+        print(&to_json(&answers.to_json())?);
         return check_reached(&request, &answers, asked_nobody);
     }
     // If no node answers, none has a handler for the query. If some do, name the others.
     let is_silent =
-        |name: &&String| !responses.contains_key(*name) && !answers.refusals.contains(*name);
+        |name: &&String| !responses.contains_key(*name) && !answers.outcomes.contains_key(*name);
     let silent = acks.keys().filter(is_silent).map(String::as_str);
     let silent: Vec<&str> = silent.collect();
     if !responses.is_empty() && !silent.is_empty() && std::io::stderr().is_terminal() {
@@ -131,14 +127,42 @@ fn request(arguments: &Arguments) -> Result<QueryRequest> {
             "Relay factor must be between 0 and 255; it is {relay_factor}"
         ));
     };
+    let request_outcomes = arguments.is_on("outcomes");
+    if let Some(problem) = widening_filter(&filter_tags) {
+        // Serf accepts such filters, and existing scripts must keep working.
+        if request_outcomes {
+            return fail(format!("Error: {problem}"));
+        }
+        print_error(&format!("Warning: {problem}"));
+    }
     Ok(QueryRequest {
         name,
         payload,
         filter_nodes: arguments.texts(&["node"]),
         filter_tags,
         request_ack: !arguments.is_on("no-ack"),
+        request_outcomes,
         relay_factor,
         timeout: timeout.filter(|timeout| !timeout.is_zero()),
+    })
+}
+
+/// Describes the first tag filter that does not narrow the query as its author probably expects.
+fn widening_filter(filters: &[(String, String)]) -> Option<String> {
+    let mut seen = BTreeSet::new();
+    filters.iter().find_map(|(tag, regex)| {
+        let name = line(tag);
+        if regex.is_empty() {
+            Some(format!(
+                "the filter for tag '{name}' is empty and matches every node; use ^$ to match nodes without the tag"
+            ))
+        } else if !seen.insert(tag) {
+            Some(format!(
+                "only the last filter for tag '{name}' applies; combine them into one regular expression"
+            ))
+        } else {
+            None
+        }
     })
 }
 

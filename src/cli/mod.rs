@@ -20,6 +20,7 @@ mod join_leave;
 mod keys;
 mod manual;
 mod members;
+mod outcomes;
 mod output;
 mod reachability;
 mod rpc;

@@ -2,7 +2,7 @@
 //! on a line below Serf's text.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::ops::ControlFlow;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use super::arguments::Arguments;
 use super::texts::{failed, with_hint};
 use super::{CliError, Result, fail, hints, wrong};
 use crate::client::{Client, ClientError, Options, QueryReply};
-use crate::model::QueryRequest;
+use crate::model::{QueryOutcome, QueryRequest};
 use crate::util::lossless;
 use crate::util::secret::Secret;
 
@@ -63,21 +63,39 @@ pub(super) fn own_name(client: &mut Client) -> Result<String> {
 }
 
 /// The name, and the payload if there is one. Both may contain any bytes.
+///
+/// Flag parsing stops at the name, so a filter after it would become the payload and every node would receive the message.
+/// That is rejected, unless `--` marks the payload as intended.
 pub(super) fn name_and_payload(
     arguments: &Arguments,
     what: &str,
 ) -> Result<(String, Option<Vec<u8>>)> {
-    match &arguments.words[..] {
-        [] => wrong(format!("{what} name must be specified.")),
-        [name, payload @ ..] if payload.len() < 2 => {
-            let name = lossless::from_bytes(name.as_bytes()).into_owned();
-            let payload = payload.first().cloned();
-            Ok((name, payload.map(OsString::into_vec)))
+    let (name, payload) = match &arguments.words[..] {
+        [] => return wrong(format!("{what} name must be specified.")),
+        [name] => (name, None),
+        [name, separator, payload] if separator == "--" => (name, Some(payload)),
+        [_, flag, ..] | [_, _, flag, ..] if !arguments.has_separator && is_targeting_flag(flag) => {
+            return wrong(format!(
+                "{flag:?} follows the name, so it is not read as a flag, and every node would receive it. Flags go before the name, and only queries have filters. To send it as the payload, put -- before it."
+            ));
         }
-        _ => wrong(
-            "Too many command line arguments. Only a name and payload must be specified. Quote a payload that contains spaces.",
-        ),
-    }
+        [name, payload] => (name, Some(payload)),
+        _ => {
+            return wrong(
+                "Too many command line arguments. Only a name and payload must be specified. Quote a payload that contains spaces.",
+            );
+        }
+    };
+    let name = lossless::from_bytes(name.as_bytes()).into_owned();
+    Ok((name, payload.cloned().map(OsString::into_vec)))
+}
+
+/// Whether an argument looks like `-node`, `-tag` or `-outcomes`, in the singular or the plural.
+fn is_targeting_flag(word: &OsStr) -> bool {
+    let word = word.to_string_lossy().to_ascii_lowercase();
+    let name = word.split('=').next().unwrap_or_default();
+    let bare = name.trim_start_matches('-').trim_end_matches('s');
+    name.starts_with('-') && matches!(bare, "node" | "tag" | "outcome")
 }
 
 /// Largest amount of answers that one command keeps, in bytes.
@@ -109,19 +127,35 @@ pub(super) struct Answers {
     pub(super) acks: BTreeMap<String, usize>,
     /// Nodes that have answered, with their answers.
     pub(super) responses: BTreeMap<String, Vec<u8>>,
-    /// Nodes that have refused to answer.
-    pub(super) refusals: BTreeSet<String>,
+    /// The targeted nodes, if outcomes were requested.
+    pub(super) targets: Vec<String>,
+    /// The outcomes by node. For a plain query, these are only failures.
+    pub(super) outcomes: BTreeMap<String, QueryOutcome>,
     /// Memory of all of them, in bytes.
     bytes: usize,
 }
 
 impl Answers {
+    /// The acks and responses in Serf's JSON format.
+    pub(super) fn to_json(&self) -> serde_json::Value {
+        let responses = self.responses.iter();
+        let responses = responses.map(|(from, payload)| (from, String::from_utf8_lossy(payload)));
+        serde_json::json!({
+            "Acks": (!self.acks.is_empty()).then(|| self.acks.keys().collect::<Vec<_>>()),
+            "Responses": responses.collect::<BTreeMap<_, _>>(),
+        })
+    }
+
     fn add(&mut self, reply: &QueryReply) -> Result {
         let bytes = match reply {
             QueryReply::Done => return Ok(()),
-            QueryReply::Refusal { from, .. } => {
-                self.refusals.insert(from.clone());
-                from.len()
+            QueryReply::Targets { nodes } => {
+                self.targets.clone_from(nodes);
+                nodes.iter().map(String::len).sum()
+            }
+            QueryReply::Outcome { from, outcome } => {
+                self.outcomes.insert(from.clone(), outcome.clone());
+                from.len() + outcome.reason.len() + outcome.output.len()
             }
             QueryReply::Ack { from } => {
                 *self.acks.entry(from.clone()).or_default() += 1;

@@ -256,6 +256,9 @@ impl Client {
 
     /// Sends a query to the cluster.
     ///
+    /// A Serf agent ignores [`request_outcomes`](QueryRequest::request_outcomes) and sends a plain query. In that case the first
+    /// reply is not [`QueryReply::Targets`].
+    ///
     /// # Errors
     /// Any [`ClientError`].
     pub fn query(&mut self, query: &QueryRequest) -> Result<Subscription<QueryReply>> {
@@ -271,6 +274,7 @@ impl Client {
                 .map(|(tag, regex)| (Text::new(tag), Text::new(regex)))
                 .collect(),
             name: Text::new(&query.name),
+            outcomes: query.request_outcomes,
             payload: Payload(query.payload.as_deref().map(Into::into)),
             relay_factor: query.relay_factor,
             request_ack: query.request_ack,

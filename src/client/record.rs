@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use super::connection::Message;
 use super::{ClientError, Result, decode};
-use crate::model::{MemberEvent, MemberEventKind, UserEvent};
+use crate::model::{MemberEvent, MemberEventKind, OutcomeStatus, QueryOutcome, UserEvent};
 use crate::wire::rpc::{
     MemberEventRecord, MissingEventsRecord, QueryEventRecord, QueryRecord, Text, UserEventRecord,
 };
@@ -112,12 +112,18 @@ pub enum QueryReply {
         /// The answer.
         payload: Vec<u8>,
     },
-    /// A node has received the query, and says why it does not answer. Serf's own agents do not report this.
-    Refusal {
+    /// The nodes that the query targets. This is the first reply if the query
+    /// [requests outcomes](crate::model::QueryRequest::request_outcomes).
+    Targets {
+        /// The names of the nodes, sorted.
+        nodes: Vec<String>,
+    },
+    /// The outcome on one node. Unless the query requests outcomes, only failures are reported, on a best-effort basis.
+    Outcome {
         /// The node's name.
         from: String,
-        /// The reason, for people.
-        reason: String,
+        /// The outcome.
+        outcome: QueryOutcome,
     },
     /// The query has ended.
     Done,
@@ -127,10 +133,10 @@ impl QueryReply {
     /// The name of the node that it comes from.
     pub fn from(&self) -> Option<&str> {
         match self {
-            Self::Ack { from } | Self::Response { from, .. } | Self::Refusal { from, .. } => {
+            Self::Ack { from } | Self::Response { from, .. } | Self::Outcome { from, .. } => {
                 Some(from)
             }
-            Self::Done => None,
+            Self::Targets { .. } | Self::Done => None,
         }
     }
 
@@ -143,10 +149,22 @@ impl QueryReply {
                 from,
                 payload: record.payload.0.to_vec(),
             }),
-            "refusal" => Ok(Self::Refusal {
-                from,
-                reason: String::from_utf8_lossy(record.payload.0).into_owned(),
+            "targets" => Ok(Self::Targets {
+                nodes: record.targets.into_iter().map(Text::into_owned).collect(),
             }),
+            "outcome" => {
+                let info = record.outcome.unwrap_or_default();
+                let mut statuses = OutcomeStatus::ALL.iter().copied();
+                let status = statuses.find(|status| status.as_str() == &*info.status);
+                let outcome = QueryOutcome {
+                    status: status.unwrap_or(OutcomeStatus::Unknown),
+                    exit_code: info.exit_code,
+                    reason: info.reason.into_owned(),
+                    output: record.payload.0.to_vec(),
+                    truncated: info.truncated,
+                };
+                Ok(Self::Outcome { from, outcome })
+            }
             "done" => Ok(Self::Done),
             other => Err(ClientError::Protocol(format!(
                 "unknown query record type '{other}'"

@@ -50,6 +50,11 @@ impl HttpServer {
             }
             Endpoint::Tags => Operation::SetTags(changed_tags(&cluster.local().tags, &body)?),
             Endpoint::Query => {
+                // Consul's `dc` is ignored, but in a cluster with a tag of that name it reads like a filter.
+                if let (Some(dc), Some(_)) = (parameters.get("dc"), cluster.local().tags.get("dc"))
+                {
+                    return Err(bad(format!("dc is not a filter; use tag=dc={dc}")));
+                }
                 let request = queries::request(argument, body, parameters)?;
                 // Whether the client wants each answer at once, as an event.
                 let as_they_come = head
@@ -119,6 +124,7 @@ impl HttpServer {
         as_they_come: bool,
     ) -> Result<(), Response> {
         let id = asker.session;
+        let replies = QueryReplies::new(as_they_come, request.request_outcomes);
         let asked = sessions.ask(cluster, asker, request);
         asked.map_err(|error| failed(&error))?;
         let connections = &mut sessions.connections;
@@ -129,7 +135,7 @@ impl HttpServer {
             connections.pause(id, Pause::Query, b"");
         }
         if let Some(conversation) = self.conversations.get_mut(&id) {
-            conversation.doing = Doing::Query(QueryReplies::new(as_they_come));
+            conversation.doing = Doing::Query(replies);
         }
         Ok(())
     }
@@ -176,11 +182,12 @@ fn failed(error: &ClusterError) -> Response {
         | ClusterError::QueryRateExceeded
         | ClusterError::TooManyQueries(_) => "429 Too Many Requests",
         ClusterError::LeaveInProgress | ClusterError::Leaving => "409 Conflict",
+        ClusterError::NoMatchingMember => "404 Not Found",
         ClusterError::RemovalTimedOut
         | ClusterError::UpdateTimedOut
         | ClusterError::NotEnded(_) => "504 Gateway Timeout",
         ClusterError::TagsNotWritten(_) => "500 Internal Server Error",
-        ClusterError::NotSupported => "501 Not Implemented",
+        ClusterError::NotSupported | ClusterError::OutcomesNotSupported => "501 Not Implemented",
         _ => "400 Bad Request",
     };
     Response::error(status, &error.to_string())
@@ -244,14 +251,6 @@ fn fire_event<C: Cluster>(
     payload: &[u8],
     parameters: &Fields,
 ) -> Result<Response, Response> {
-    // Consul's filters are not supported. Ignoring them would send the event to all nodes, so the request is refused.
-    for filter in ["node", "service", "tag"] {
-        if parameters.get(filter).is_some() {
-            let message =
-                format!("events are sent to all nodes; {filter} is only supported by /v1/query/");
-            return Err(bad(message));
-        }
-    }
     let coalesce = parameters.is_on("coalesce")?;
     sessions
         .send_event(cluster, name, payload, coalesce)

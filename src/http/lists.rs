@@ -23,9 +23,10 @@ use crate::util::lossless;
 use crate::wire::rpc::{self as message, MembersFilteredRequest};
 
 impl Listing {
-    /// Whether it shows some members only.
-    pub(super) fn selects(self) -> bool {
-        self != Self::Members
+    /// Whether the list is filtered.
+    pub(super) fn selects(self, parameters: &Fields) -> bool {
+        let is_given = |name: &&str| parameters.get(name).is_some();
+        self != Self::Members || ["name", "status", "tag"].iter().any(is_given)
     }
 }
 
@@ -40,20 +41,26 @@ pub(super) fn filter(
     parameters: &Fields,
 ) -> Result<Option<MemberFilter>, Response> {
     Ok(match listing {
-        Listing::Members => None,
+        Listing::Members if !listing.selects(parameters) => None,
+        Listing::Members => Some(member_filter(parameters, "")?),
         Listing::Coordinates => Some(MemberFilter::with_coordinate()),
-        // As Prometheus' `http_sd_config` takes them. Those that have left are no targets, unless they are asked for.
+        // For Prometheus' `http_sd_config`. Members that have left are not scrape targets unless requested.
         Listing::Targets => {
-            let text = message::Text::new;
-            let request = MembersFilteredRequest {
-                name: text(parameters.get("name").unwrap_or_default()),
-                status: text(parameters.get("status").unwrap_or("alive|leaving|failed")),
-                tags: tag_filters(parameters, text)?.into_iter().collect(),
-            };
-            let filter = MemberFilter::compile(&request).map_err(|error| bad(error.to_string()))?;
+            let filter = member_filter(parameters, "alive|leaving|failed")?;
             Some(filter.and_port(port_tag(parameters)))
         }
     })
+}
+
+/// Compiles the parameters `name`, `status` and `tag`, which have the same meaning as the flags of `members`.
+fn member_filter(parameters: &Fields, default_status: &str) -> Result<MemberFilter, Response> {
+    let text = message::Text::new;
+    let request = MembersFilteredRequest {
+        name: text(parameters.get("name").unwrap_or_default()),
+        status: text(parameters.get("status").unwrap_or(default_status)),
+        tags: tag_filters(parameters, text)?.into_iter().collect(),
+    };
+    MemberFilter::compile(&request).map_err(|error| bad(error.to_string()))
 }
 
 /// The tag that has the ports of targets.

@@ -76,8 +76,11 @@ impl Request {
     fn may_take_long(&self) -> bool {
         let parameters = &self.route.parameters;
         match self.route.endpoint {
-            Endpoint::Query => parameters.get("tag").is_some(),
-            Endpoint::List(listing) => listing.selects(),
+            Endpoint::Query => parameters
+                .get("tag")
+                .or_else(|| parameters.get("outcomes"))
+                .is_some(),
+            Endpoint::List(listing) => listing.selects(parameters),
             Endpoint::Metrics | Endpoint::AgentMetrics | Endpoint::This | Endpoint::History => true,
             _ => self.head.target.len() > QUICK_BYTES_MAX,
         }
@@ -230,12 +233,6 @@ impl HttpServer {
         let conversation = self.conversations.get_mut(&id);
         let doing = conversation.map(|conversation| &mut conversation.doing);
         match (reply, doing) {
-            (Output::QueryAck { from, .. }, Some(Doing::Query(answers))) => {
-                return answers.add(&mut sessions.connections, id, from, None);
-            }
-            (Output::QueryResponse { from, payload, .. }, Some(Doing::Query(answers))) => {
-                return answers.add(&mut sessions.connections, id, from, Some(payload));
-            }
             (Output::QueryDone { .. }, Some(doing)) => {
                 if let Doing::Query(answers) = std::mem::take(doing) {
                     match answers.finish(&mut sessions.connections, id) {
@@ -246,6 +243,9 @@ impl HttpServer {
             }
             (Output::Completed { outcome, .. }, _) => {
                 self.respond(sessions, id, &response_to(outcome));
+            }
+            (reply, Some(Doing::Query(replies))) => {
+                return replies.add(&mut sessions.connections, id, reply);
             }
             _ => return,
         }
@@ -282,7 +282,7 @@ impl HttpServer {
                 cluster,
                 id,
                 &lists::asked(&request.head.target, seconds),
-                listing.selects(),
+                listing.selects(&request.route.parameters),
             )
         {
             return None;
@@ -320,6 +320,7 @@ impl HttpServer {
         };
         let route = route(&head.method, &head.target).and_then(|route| {
             self.config.check(sessions, id, &head, &route)?;
+            route.check_parameters()?;
             let wait = match route.endpoint {
                 Endpoint::List(_) => Wait::of(sessions.now(), &route.parameters)?,
                 _ => None,

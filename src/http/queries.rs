@@ -1,86 +1,96 @@
-//! The answers to a client's query: sent one by one, or collected until the end.
+//! Queries over HTTP: parses the request, and either streams the replies as server-sent events or collects them into one
+//! JSON response. Replies that exceed the client's memory budget are dropped, and counted in `Dropped`.
 
 use std::io::Write as _;
 use std::time::Duration;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::history::push_event;
 use super::request::Fields;
 use super::response::{List, Response, bad, media};
 use super::view::{Text, with_payload};
+use crate::cluster::Output;
 use crate::model::QueryRequest;
 use crate::sessions::{Connections, SessionId};
 
-/// Size of an answer besides node and payload, in bytes.
-const ANSWER_BYTES: usize = 64;
-/// Longest timeout of a query, and longest wait for a change.
+/// The approximate size of a reply without its variable fields, in bytes.
+const REPLY_BYTES: usize = 64;
+/// The maximum timeout of a query or a blocking request.
 const TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
-/// The answers to a client's query.
+/// The replies to one client's query.
 #[derive(Debug, Default)]
 pub(super) struct QueryReplies {
-    /// Whether each is sent at once, as a server-sent event, and not all in one object at the end.
-    as_they_come: bool,
+    /// Whether replies are sent immediately as server-sent events, instead of being collected.
+    streaming: bool,
     acks: List,
     responses: List,
-    /// Number of acknowledgements and answers for which there was no room.
+    /// `None` unless the client requested outcomes.
+    outcomes: Option<List>,
+    /// The number of replies that exceeded the memory budget.
     dropped: u64,
 }
 
 impl QueryReplies {
-    pub(super) fn new(as_they_come: bool) -> Self {
+    pub(super) fn new(streaming: bool, with_outcomes: bool) -> Self {
         Self {
-            as_they_come,
+            streaming,
+            outcomes: with_outcomes.then(List::default),
             ..Self::default()
         }
     }
 
-    /// Handles an answer, or an acknowledgement without a payload.
-    pub(super) fn add(
-        &mut self,
-        connections: &mut Connections,
-        id: SessionId,
-        node: &str,
-        payload: Option<&[u8]>,
-    ) {
-        // Unusual payloads take more as JSON, but no more than a few times.
-        let bytes = ANSWER_BYTES + 2 * (node.len() + payload.unwrap_or_default().len());
-        if !connections.has_room(id, self.bytes(), bytes) {
+    /// Streams or collects an output of the query, other than its end.
+    pub(super) fn add(&mut self, connections: &mut Connections, id: SessionId, output: &Output) {
+        let collected = self.bytes();
+        let (kind, list, bytes, reply): (_, _, _, Value) = match output {
+            Output::QueryAck { from, .. } => {
+                let ack = json!({"Node": Text(from)});
+                ("ack", Some(&mut self.acks), from.len(), ack)
+            }
+            Output::QueryResponse { from, payload, .. } => {
+                let response = with_payload(json!({"Node": Text(from)}), payload);
+                let bytes = from.len() + payload.len();
+                ("response", Some(&mut self.responses), bytes, response)
+            }
+            Output::QueryTargets { nodes, .. } if self.streaming => {
+                let names: Vec<_> = nodes.iter().map(|node| Text(node)).collect();
+                let bytes = nodes.iter().map(String::len).sum();
+                ("targets", None, bytes, json!({"Nodes": names}))
+            }
+            Output::QueryOutcome { node, outcome, .. } if self.outcomes.is_some() => {
+                let bytes = node.len() + outcome.reason.len() + outcome.output.len();
+                let row = json!(outcome.row(Text(node)));
+                ("outcome", self.outcomes.as_mut(), bytes, row)
+            }
+            _ => return,
+        };
+        // Escaping can expand unusual bytes further, but only by a small factor.
+        if !connections.has_room(id, collected, REPLY_BYTES + 2 * bytes) {
             self.dropped += 1;
-            return;
+        } else if self.streaming {
+            connections.append(id, |out| push_event(out, kind, &reply));
+        } else if let Some(list) = list {
+            list.push(&reply);
+            connections.count_gathered(collected, self.bytes());
         }
-        let mut answer = json!({"Node": Text(node)});
-        if let Some(payload) = payload {
-            answer = with_payload(answer, payload);
-        }
-        if self.as_they_come {
-            let kind = payload.map_or("ack", |_| "response");
-            connections.append(id, |out| push_event(out, kind, &answer));
-            return;
-        }
-        let before = self.bytes();
-        match payload {
-            None => self.acks.push(&answer),
-            Some(_) => self.responses.push(&answer),
-        }
-        connections.count_gathered(before, self.bytes());
     }
 
-    /// Size of what was collected.
-    const fn bytes(&self) -> usize {
-        self.acks.bytes() + self.responses.bytes()
+    /// The size of the collected replies, in bytes.
+    fn bytes(&self) -> usize {
+        self.acks.bytes() + self.responses.bytes() + self.outcomes.as_ref().map_or(0, List::bytes)
     }
 
-    /// Notes that what was collected is dropped.
-    pub(super) const fn clear(&self, connections: &mut Connections) {
+    /// Returns the memory of the collected replies to the budget.
+    pub(super) fn clear(&self, connections: &mut Connections) {
         connections.count_gathered(self.bytes(), 0);
     }
 
-    /// Ends the query. Returns the answer, unless all was sent already.
+    /// Ends the query. Returns the response, unless the replies were streamed.
     pub(super) fn finish(self, connections: &mut Connections, id: SessionId) -> Option<Response> {
         let dropped = self.dropped;
-        if self.as_they_come {
+        if self.streaming {
             let done = json!({ "Dropped": dropped });
             connections.append(id, |out| push_event(out, "done", &done));
             return None;
@@ -90,6 +100,10 @@ impl QueryReplies {
         body.append(&mut self.acks.finish());
         body.extend_from_slice(b",\"Responses\":");
         body.append(&mut self.responses.finish());
+        if let Some(outcomes) = self.outcomes {
+            body.extend_from_slice(b",\"Outcomes\":");
+            body.append(&mut outcomes.finish());
+        }
         let _ = writeln!(body, ",\"Dropped\":{dropped}}}");
         Some(Response::new("200 OK", media::JSON, body))
     }
@@ -105,12 +119,20 @@ pub(super) fn request(
         let factor = text.parse::<u8>();
         factor.map_err(|_| bad("relay-factor must be between 0 and 255"))
     });
+    let filter_tags = tag_filters(parameters, str::to_owned)?;
+    // Typically an unset shell variable. Query filters are not anchored, so it would select every node.
+    if let Some((tag, _)) = filter_tags.iter().find(|(_, regex)| regex.is_empty()) {
+        return Err(bad(format!(
+            "the filter for tag '{tag}' is empty and would match every node; use ^$ to match nodes without the tag"
+        )));
+    }
     Ok(QueryRequest {
         name,
         payload: Some(payload),
         filter_nodes: parameters.all("node").map(str::to_owned).collect(),
-        filter_tags: tag_filters(parameters, |text| text.to_owned())?,
+        filter_tags,
         request_ack: parameters.switch("ack")?.unwrap_or(true),
+        request_outcomes: parameters.is_on("outcomes")?,
         relay_factor: relay_factor.transpose()?.unwrap_or_default(),
         timeout: parameters
             .get("timeout")
@@ -127,6 +149,7 @@ pub(super) fn tag_filters<'a, T>(
 ) -> Result<Vec<(T, T)>, Response> {
     let filters = parameters.all("tag").map(|text| {
         text.split_once('=')
+            .filter(|(tag, _)| !tag.is_empty())
             .map(|(tag, expression)| (part(tag), part(expression)))
     });
     let filters: Option<_> = filters.collect();

@@ -23,6 +23,25 @@ const GET: &str = "GET, HEAD, OPTIONS";
 /// The methods of endpoints that do something.
 const PUT: &str = "PUT, POST, OPTIONS";
 
+/// Parameters that Consul's clients add to any request. They are accepted and ignored. Consul's filter parameters are
+/// deliberately absent, because ignoring a filter would affect more nodes than the client intends.
+const CONSUL_PARAMETERS: &[&str] = &[
+    "cached",
+    "consistent",
+    "dc",
+    "index",
+    "namespace",
+    "ns",
+    "partition",
+    "peer",
+    "pretty",
+    "relay-factor",
+    "stale",
+    "token",
+    "wait",
+    "wan",
+];
+
 /// What a request is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Endpoint {
@@ -94,6 +113,32 @@ pub(super) struct Route {
 }
 
 impl Route {
+    /// Rejects unknown parameters on requests that change something, so that a mistyped filter cannot widen a query.
+    pub(super) fn check_parameters(&self) -> Result<(), Response> {
+        let supported: &[&str] = match self.endpoint {
+            Endpoint::Query => &["ack", "node", "outcomes", "relay-factor", "tag", "timeout"],
+            Endpoint::FireEvent => &["coalesce"],
+            Endpoint::Join => &["replay"],
+            Endpoint::ForceLeave => &["prune"],
+            Endpoint::Leave | Endpoint::Tags => &[],
+            _ => return Ok(()),
+        };
+        let mut names = self.parameters.0.iter().map(|(name, _)| name.as_str());
+        let is_unknown =
+            |name: &&str| !supported.contains(name) && !CONSUL_PARAMETERS.contains(name);
+        let Some(name) = names.find(is_unknown) else {
+            return Ok(());
+        };
+        let advice = match (self.endpoint, supported) {
+            (Endpoint::FireEvent, _) => {
+                "the only parameter is coalesce. Events go to every node; use /v1/query/ to target some".to_owned()
+            }
+            (_, []) => "this endpoint has no parameters".to_owned(),
+            _ => format!("this endpoint supports {}", supported.join(", ")),
+        };
+        Err(bad(format!("unknown parameter '{name}': {advice}")))
+    }
+
     /// Whether this is the status page or leads to it. Neither needs a key, as they reveal nothing about the cluster.
     fn is_page(&self) -> bool {
         matches!(self.endpoint, Endpoint::ToPage | Endpoint::Page)

@@ -167,8 +167,8 @@ const PAGE: &str = include_str!("ui.html");
 /// change of the page, a test prints the new hashes.
 const POLICY: &str = concat!(
     "default-src 'none'; ",
-    "style-src 'sha256-4kL+rjX6/u8+uu94xLQ27hdT0eEJBG09Q65BgKkr0JI='; ",
-    "script-src 'sha256-8gQ1MTaMjt+Hsdi4DoVe9r6aJGNgnL6raD/tCIt5gqw='; ",
+    "style-src 'sha256-QtiLeE69MevcV3ImP20ln9bkbns907CBdoy/xJ7FpgE='; ",
+    "script-src 'sha256-h4c2LBe2Xtn4BrMvnnAZGxe8lO+TebQxT5uKgjq3l3g='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 

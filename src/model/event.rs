@@ -139,6 +139,9 @@ pub struct QueryRequest {
     pub filter_tags: Vec<(String, String)>,
     /// Whether every matching node acknowledges the query.
     pub request_ack: bool,
+    /// Whether to report a [`QueryOutcome`](super::QueryOutcome) for every matching node. The query is then retransmitted
+    /// to nodes that do not reply, and completes as soon as all outcomes are known. A handler still runs at most once.
+    pub request_outcomes: bool,
     /// Number of other nodes that relay each answer, in case a packet is lost.
     pub relay_factor: u8,
     /// The time limit for answers. If it is `None`, the cluster chooses one.

@@ -9,6 +9,7 @@ mod member;
 mod memory;
 mod network;
 mod operation;
+mod query_outcome;
 mod tags;
 mod wrong_port;
 
@@ -35,6 +36,7 @@ pub use network::{
 pub use operation::{
     ClusterError, JoinFailures, KeyOperation, KeyReport, Operation, OperationId, Outcome,
 };
+pub use query_outcome::{OutcomeStatus, QueryOutcome};
 pub use tags::{Tags, TagsError};
 pub(crate) use wrong_port::{NO_HTTP, is_http, no_rpc};
 

@@ -164,6 +164,12 @@ pub enum ClusterError {
     /// A filter of the query is no valid expression, or all together take too much work.
     #[error("invalid filter: {0}")]
     InvalidFilter(String),
+    /// The query requests outcomes, but its filters select no member. The query was not sent.
+    #[error("no member matches the filters of the query")]
+    NoMatchingMember,
+    /// The query requests outcomes, which this cluster backend does not report. The query was not sent.
+    #[error("this cluster does not report query outcomes")]
+    OutcomesNotSupported,
     /// The encoded query exceeds the limit.
     #[error("query exceeds limit of {0} bytes")]
     QueryTooLarge(usize),

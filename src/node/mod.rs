@@ -41,7 +41,9 @@ use crate::cluster::{Clock, Cluster, Output};
 use crate::dns::{self, Dns};
 #[cfg(feature = "http")]
 use crate::http::HttpServer;
-use crate::model::{Event, NetworkCommand, NetworkEvent, Outcome, no_rpc};
+use crate::model::{
+    Event, NetworkCommand, NetworkEvent, Outcome, QueryEvent, QueryOutcome, no_rpc,
+};
 use crate::rpc::Rpc;
 use crate::sessions::{
     Body, Connections, OwnerStats, Peer, RequestId, Service, SessionId, Sessions,
@@ -599,7 +601,17 @@ impl<C: Cluster> Node<C> {
         }
         if self.keeps_events {
             self.tell(NodeEvent::Event(event));
+        } else if let Event::Query(query) = &event
+            && !self.has_responder(query)
+        {
+            let outcome = QueryOutcome::no_handler();
+            self.cluster.report_outcome(now, query.id, &outcome);
         }
+    }
+
+    /// Whether an RPC client subscribes to this query, and may therefore respond to it.
+    pub fn has_responder(&self, query: &QueryEvent) -> bool {
+        self.sessions.subscriptions.has_responder(&query.name)
     }
 
     /// Sends a client what it waits for.

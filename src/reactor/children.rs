@@ -49,9 +49,27 @@ pub enum ChildEvent {
     /// Its standard error, if that is separate.
     Errors(Vec<u8>),
     /// Its process has ended: successfully, or with this error. Processes that it started may still print.
-    Exited(Result<(), String>),
+    Exited(Result<(), ChildError>),
     /// Its process has ended and no process has its output open any more. Nothing follows.
     Closed,
+}
+
+/// Why a child process failed. The first two messages match Serf's log.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ChildError {
+    /// The process exited with this nonzero status.
+    #[error("exit status {0}")]
+    Status(u8),
+    /// The process was killed by this signal.
+    #[error("signal {0}")]
+    Signal(i32),
+    /// The process could not be started, for this reason.
+    #[error("failed to start: {0}")]
+    Spawn(String),
+    /// The exit status could not be obtained, for this reason.
+    #[error("failed to wait for the process: {0}")]
+    Wait(String),
 }
 
 /// A shell command to start.
@@ -170,7 +188,7 @@ impl Children {
     }
 
     fn fail(&mut self, number: u64, error: &io::Error) {
-        let failed = ChildEvent::Exited(Err(format!("failed to start: {error}")));
+        let failed = ChildEvent::Exited(Err(ChildError::Spawn(error.to_string())));
         let events = [failed, ChildEvent::Closed];
         self.events.extend(events.map(|event| (number, event)));
     }
@@ -352,7 +370,7 @@ impl Children {
                 match process.try_wait() {
                     Ok(None) => {}
                     Ok(Some(status)) => ended.push((slot, describe(status))),
-                    Err(error) => ended.push((slot, Err(error.to_string()))),
+                    Err(error) => ended.push((slot, Err(ChildError::Wait(error.to_string())))),
                 }
             }
         }
@@ -372,7 +390,7 @@ impl Children {
     }
 
     /// Waits for all processes that have ended, including orphans.
-    fn wait_for_all(&mut self) -> Vec<(usize, Result<(), String>)> {
+    fn wait_for_all(&mut self) -> Vec<(usize, Result<(), ChildError>)> {
         while let Ok(Some((pid, status))) = rustix::process::wait(WaitOptions::NOHANG) {
             let status = ExitStatus::from_raw(status.as_raw());
             self.unclaimed.push((pid, status));
@@ -461,13 +479,13 @@ fn output_pipe() -> io::Result<(OwnedFd, Receiver)> {
 }
 
 /// How a child ended, in Serf's words.
-fn describe(status: ExitStatus) -> Result<(), String> {
+fn describe(status: ExitStatus) -> Result<(), ChildError> {
     if status.success() {
         return Ok(());
     }
-    Err(match (status.code(), status.signal()) {
-        (Some(code), _) => format!("exit status {code}"),
-        (None, Some(signal)) => format!("signal {signal}"),
-        (None, None) => status.to_string(),
+    Err(match status.signal() {
+        Some(signal) => ChildError::Signal(signal),
+        // `wait` reports only the low eight bits of an exit status.
+        None => ChildError::Status(status.code().map_or(u8::MAX, |code| code as u8)),
     })
 }

@@ -32,7 +32,7 @@ mod windows;
 
 pub use bind::ListenError;
 #[cfg(unix)]
-pub use children::{ChildEvent, ChildSpec};
+pub use children::{ChildError, ChildEvent, ChildSpec};
 pub(crate) use listener::Listener;
 #[cfg(feature = "mdns")]
 pub use multicast::{MulticastInterface, MulticastPort};

@@ -28,6 +28,7 @@ use crate::wire::rpc::{
 };
 
 const AUTH_INVALID: &str = "Invalid authentication token";
+const OUTCOMES_NEED_EXTENDED: &str = "Outcomes requires Extended: true in the handshake";
 /// Usual size of the response to `stats`, in bytes.
 const STATS_BYTES: usize = 4096;
 /// The MessagePack marker of a string of up to 31 bytes, whose low bits hold the length.
@@ -137,8 +138,13 @@ impl Rpc {
             }
             Command::Query => {
                 let request: QueryRequest<'_> = decode(body)?;
+                let session = sessions.connections.get(asker.session);
+                if request.outcomes && !session.is_some_and(|session| session.is_extended) {
+                    Self::answer(sessions, asker, Err(OUTCOMES_NEED_EXTENDED));
+                    return Ok(Progress::Done);
+                }
                 // A long one has waited before it was decoded.
-                if !request.filter_tags.is_empty()
+                if (request.outcomes || !request.filter_tags.is_empty())
                     && !is_long(body)
                     && sessions.lets_quick_ones_pass(asker.session)
                 {
@@ -340,6 +346,7 @@ fn to_query(request: QueryRequest<'_>) -> model::QueryRequest {
             .map(|(tag, regex)| (tag.into_owned(), regex.into_owned()))
             .collect(),
         request_ack: request.request_ack,
+        request_outcomes: request.outcomes,
         relay_factor: request.relay_factor,
         timeout: match request.timeout {
             0 => None,

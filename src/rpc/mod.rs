@@ -43,7 +43,7 @@ use self::streams::Burst;
 use crate::cluster::Output;
 use crate::sessions::{Body, RequestId};
 use crate::util::log_ring::LogRing;
-use crate::wire::rpc::{Bytes, QueryRecord, Text};
+use crate::wire::rpc::{Bytes, OutcomeInfo, QueryRecord, Text};
 
 /// The protocol's own state of its clients.
 pub struct Rpc {
@@ -107,23 +107,31 @@ impl Rpc {
         if let Output::Completed { outcome, .. } = output {
             return Self::end_operation(sessions, asker, body, outcome);
         }
+        let session = sessions.connections.get(asker.session);
+        let is_extended = session.is_some_and(|session| session.is_extended);
+        let mut record = QueryRecord::default();
         let (kind, from, payload) = match output {
             Output::QueryAck { from, .. } => ("ack", &**from, &[][..]),
             Output::QueryResponse { from, payload, .. } => ("response", &**from, &**payload),
-            Output::QueryRefused { from, reason, .. } => {
-                let session = sessions.connections.get(asker.session);
-                if !session.is_some_and(|session| session.is_extended) {
-                    return;
-                }
-                ("refusal", &**from, reason.as_bytes())
+            Output::QueryTargets { .. } | Output::QueryOutcome { .. } if !is_extended => return,
+            Output::QueryTargets { nodes, .. } => {
+                record.targets = nodes.iter().map(|node| Text::new(node)).collect();
+                ("targets", "", &[][..])
+            }
+            Output::QueryOutcome { node, outcome, .. } => {
+                record.outcome = Some(OutcomeInfo {
+                    exit_code: outcome.exit_code,
+                    reason: Text::new(&outcome.reason),
+                    status: Text::new(outcome.status.as_str()),
+                    truncated: outcome.truncated,
+                });
+                ("outcome", &**node, &*outcome.output)
             }
             _ => ("done", "", &[][..]),
         };
-        let record = QueryRecord {
-            from: Text::new(from),
-            payload: Bytes(payload),
-            r#type: Text::new(kind),
-        };
+        record.from = Text::new(from);
+        record.payload = Bytes(payload);
+        record.r#type = Text::new(kind);
         let is_end = matches!(output, Output::QueryDone { .. });
         self.answer_query(sessions, asker, &record, is_end);
     }

@@ -6,6 +6,7 @@
 //! Source: hashicorp/serf, `serf/messages.go`, `serf/internal_query.go` and `serf/serf.go` (`encodeTags`).
 
 mod internal;
+mod outcome;
 pub(super) mod records;
 mod sync;
 #[cfg(test)]
@@ -28,6 +29,7 @@ use crate::util::msgpack::value::{Bytes, Payload, Text, or_zero};
 use crate::util::msgpack::{self, RawWriter};
 
 pub use internal::{ConflictResponse, NodeKeyRequest, NodeKeyResponse};
+pub use outcome::Reporting;
 pub use sync::{PushPullMessage, StateItem, StateReader, Times};
 
 /// Most filters of a query: one for names, and one for each tag of a node with as many as possible.
@@ -83,10 +85,6 @@ impl<'a> Message<'a> {
 pub const FLAG_ACK: u32 = 1;
 /// Flag of a query that must not be rebroadcast.
 pub const FLAG_NO_BROADCAST: u32 = 2;
-/// Flag of a query whose sender understands refusals, and of a refusal: an acknowledgement whose payload says why no
-/// answer follows. Serf's own agents ignore the flag of a query. They would take a refusal for a repeated
-/// acknowledgement.
-pub const FLAG_REFUSAL: u32 = 64;
 
 /// Why a message can't be decoded.
 #[derive(Debug, thiserror::Error)]
@@ -164,6 +162,10 @@ fn node_name<'de: 'a, 'a, D: Deserializer<'de>>(deserializer: D) -> Result<Cow<'
         return Err(D::Error::custom(error));
     }
     Ok(name)
+}
+
+const fn is_absent(extensions: &Extensions<'_>) -> bool {
+    !extensions.is_present()
 }
 
 /// A field of bytes, which is nil if there are none.
@@ -351,7 +353,7 @@ pub struct QueryMessage<'a> {
     /// Encoded [`Filter`]s.
     #[serde(rename = "Filters", borrow, default, with = "filters")]
     pub filters: Vec<&'a [u8]>,
-    /// [`FLAG_ACK`], [`FLAG_NO_BROADCAST`] and [`FLAG_REFUSAL`].
+    /// [`FLAG_ACK`] and [`FLAG_NO_BROADCAST`].
     #[serde(rename = "Flags", default, deserialize_with = "or_zero")]
     pub flags: u32,
     /// Distinguishes queries with the same Lamport time.
@@ -378,6 +380,9 @@ pub struct QueryMessage<'a> {
     /// Timeout in nanoseconds.
     #[serde(rename = "Timeout", default, deserialize_with = "nanoseconds")]
     pub timeout: u64,
+    /// Present if the sender is a serfling agent. See [`reporting`](Self::reporting).
+    #[serde(rename = "X", borrow, default, skip_serializing_if = "is_absent")]
+    pub extensions: Extensions<'a>,
 }
 
 /// A list of byte strings, which is nil if there are none.
@@ -471,17 +476,21 @@ pub struct QueryResponseMessage<'a> {
     /// The answer.
     #[serde(rename = "Payload", borrow, with = "payload")]
     pub payload: &'a [u8],
+    /// Present in every reply of a serfling agent to a query that requests outcomes. See [`outcome`](Self::outcome).
+    #[serde(rename = "X", borrow, skip_serializing_if = "is_absent")]
+    pub extensions: Extensions<'a>,
 }
 
 impl<'a> QueryResponseMessage<'a> {
     /// Creates the answer or acknowledgement of a node.
-    pub const fn new(from: &'a str, query: QueryId, flags: u32, payload: &'a [u8]) -> Self {
+    pub fn new(from: &'a str, query: QueryId, flags: u32, payload: &'a [u8]) -> Self {
         Self {
             flags,
             from: Cow::Borrowed(from),
             id: query.id,
             ltime: query.ltime,
             payload,
+            extensions: Extensions::default(),
         }
     }
 

@@ -156,6 +156,9 @@ impl Sessions {
         if request.has_reserved_name() {
             return Err(ClusterError::ReservedQueryName);
         }
+        if request.request_outcomes && !cluster.supports_outcomes() {
+            return Err(ClusterError::OutcomesNotSupported);
+        }
         let limit = self.config.queries_max;
         if self.queries.asked_by(asker.session) >= limit {
             return Err(ClusterError::TooManyQueries(limit));
@@ -236,7 +239,8 @@ impl Sessions {
             }
             Output::QueryAck { query, .. }
             | Output::QueryResponse { query, .. }
-            | Output::QueryRefused { query, .. } => self.queries.asker(*query),
+            | Output::QueryTargets { query, .. }
+            | Output::QueryOutcome { query, .. } => self.queries.asker(*query),
             Output::QueryDone { query } => self.queries.end(*query),
             Output::Event(_)
             | Output::EventsLost { .. }
@@ -261,7 +265,9 @@ impl Sessions {
             // A leave goes on, and the owner is told when it ends.
             cluster.cancel(now, operation_id);
         }
-        self.queries.remove_client(id);
+        for query in self.queries.remove_client(id) {
+            cluster.abandon_query(now, query);
+        }
         self.lists.leave(now, id);
         Some(id)
     }

@@ -164,6 +164,14 @@ impl Subscriptions {
         found
     }
 
+    /// Whether any stream receives queries with this name, so that its client may respond.
+    pub(crate) fn has_responder(&self, name: &str) -> bool {
+        !self.is_empty()
+            && [&ALL, &ALL_QUERIES, &EventFilter::Query(Some(name.into()))]
+                .into_iter()
+                .any(|topic| self.topics.contains_key(topic))
+    }
+
     /// Collects the streams that match an event, each once.
     pub(crate) fn find(&self, event: &Event, found: &mut Vec<RequestId>) {
         let (any, named) = match event {
@@ -284,12 +292,13 @@ impl Queries {
         (*deadline > now).then_some(*query)
     }
 
-    /// Removes a client's queries.
-    pub(crate) fn remove_client(&mut self, client: SessionId) {
+    /// Removes a client's queries. Returns the queries that it sent and that are still open.
+    pub(crate) fn remove_client(&mut self, client: SessionId) -> HashSet<QueryId> {
         let client = self.clients.remove(&client).unwrap_or_default();
-        for query in client.asked {
-            self.askers.remove(&query);
+        for query in &client.asked {
+            self.askers.remove(query);
         }
+        client.asked
     }
 }
 

@@ -167,7 +167,7 @@ messages! {
 
     /// Body of [`Command::Handshake`].
     HandshakeRequest {
-        /// Whether the client understands what Serf's agents do not send: refused queries, and more about keys. They ignore
+        /// Whether the client understands what Serf's agents do not send: query outcomes, and more about keys. They ignore
         /// this field.
         extended: bool,
         /// [`PROTOCOL_VERSION`].
@@ -252,6 +252,9 @@ messages! {
         filter_tags: Pairs<'a>,
         /// Name of the query.
         name: Text<'a>,
+        /// Whether to report an outcome for every targeted node. Only extended clients may set it.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        outcomes: bool,
         /// Payload of the query.
         payload: Payload<'a>,
         /// Number of other nodes that relay each answer.
@@ -387,10 +390,29 @@ messages! {
         /// Name of the node; empty at the end of the query.
         #[serde(borrow)]
         from: Text<'a>,
-        /// The answer.
+        /// The details of an `outcome` record.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        outcome: Option<OutcomeInfo<'a>>,
+        /// The response, or in an `outcome` record the end of the handler's output.
         payload: Bytes<'a>,
-        /// `ack`, `response` or `done`; for extended clients also `refusal`, with the reason as payload.
+        /// The node names of a `targets` record.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        targets: Vec<Text<'a>>,
+        /// `ack`, `response` or `done`; for extended clients also `targets` and `outcome`.
         r#type: Text<'a>,
+    }
+
+    /// A [`model::QueryOutcome`] without its output.
+    OutcomeInfo<'a> {
+        /// The exit status of the handler, or nil.
+        exit_code: Option<u8>,
+        /// A human-readable explanation.
+        #[serde(borrow)]
+        reason: Text<'a>,
+        /// A [`model::OutcomeStatus`] as text.
+        status: Text<'a>,
+        /// Whether the beginning of the output is missing.
+        truncated: bool,
     }
 }
 

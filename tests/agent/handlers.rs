@@ -300,7 +300,7 @@ fn output_of_a_handler_answers_a_query_as_with_the_reference() {
         let mut replies = answers(&mut client, ["load", "fails", "silent", "long"]);
         for replies in &mut replies {
             // Serf says nothing if there is no answer.
-            replies.retain(|reply| !matches!(reply, QueryReply::Refusal { .. }));
+            replies.retain(|reply| !matches!(reply, QueryReply::Outcome { .. }));
         }
         let log = agent.log();
         assert!(log.contains("exit status 3"), "{kind:?}: {log}");

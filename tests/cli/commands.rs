@@ -349,14 +349,14 @@ fn an_answer_that_does_not_come_is_explained() {
         let total = "Total Acks: 3\nTotal Responses: 1\n";
         assert!(!told || printed.contains(total), "{printed}");
         assert!(printed.contains("Response from 'n1': hi"), "{printed}");
-        let why = "No answer from 'n2': the answer has 3000 bytes, and the limit is 1024 in all\n";
+        let why = "No response from 'n2': a response of 3000 bytes exceeds the message limit of 1024 bytes\n";
         assert_eq!(said.contains(why), told, "{said}");
         let silent = if told { " n3\r\n" } else { " n2, n3\r\n" };
         let (_, last) = said_on_terminal
             .split_once("Acknowledged without an answer:")
             .unwrap();
         assert!(last.contains(silent), "{last}");
-        let why = "No answer from 'n2': a handler failed: exit status 3\n";
+        let why = "No response from 'n2': exit status 3\n";
         assert_eq!(String::from_utf8_lossy(&bad.stderr).contains(why), told);
         // Serf's command line gets nothing new from any agent.
         let (printed, _) = outcome(&theirs);

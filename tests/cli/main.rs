@@ -18,6 +18,7 @@ mod common;
 mod completions;
 mod hostile_server;
 mod members_watch;
+mod outcomes;
 mod terminal;
 #[cfg(feature = "top")]
 mod top;

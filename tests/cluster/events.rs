@@ -161,7 +161,7 @@ fn queries_are_answered_across_kinds() {
                 QueryReply::Response { from, payload } => {
                     assert_eq!(said.insert(from, payload), None, "answers are told once");
                 }
-                QueryReply::Refusal { .. } | QueryReply::Done => {}
+                QueryReply::Targets { .. } | QueryReply::Outcome { .. } | QueryReply::Done => {}
             }
         }
         acks.sort();

@@ -83,7 +83,8 @@ fn large_events_and_queries_reach_every_node_within_seconds() {
         {
             Some(QueryReply::Ack { .. }) => acks += 1,
             Some(QueryReply::Response { .. }) => {}
-            Some(QueryReply::Refusal { .. } | QueryReply::Done) | None => {
+            Some(QueryReply::Targets { .. } | QueryReply::Outcome { .. } | QueryReply::Done)
+            | None => {
                 panic!("{acks} acknowledgements")
             }
         }

@@ -7,13 +7,12 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serfling::client::StreamEvent;
 use serfling::gossip::internals::{
-    Claim, Envelope, EnvelopeConfig, Key, Keyring, Message, StreamEnd, Versions, encode_push_pull,
+    Claim, Envelope, EnvelopeConfig, Extensions, Key, Keyring, Message, StreamEnd, Versions,
+    encode_push_pull,
 };
 use serfling::model::KeyOperation;
 use serfling::reactor::system_random;
-use serfling::serf::internals::{
-    FLAG_REFUSAL, NodeKeyRequest, PushPullMessage, QueryMessage, UserEventMessage,
-};
+use serfling::serf::internals::{NodeKeyRequest, PushPullMessage, QueryMessage, UserEventMessage};
 
 use crate::cluster::{Node, wait_for_agreement, wait_until};
 use crate::common::agent::{Kind, free_port};
@@ -132,7 +131,7 @@ fn a_recorded_key_operation_changes_no_key_after_all_nodes_have_restarted() {
     QueryMessage {
         addr: asker.ip(),
         filters: Vec::new(),
-        flags: FLAG_REFUSAL,
+        flags: 0,
         id: 77,
         ltime: 50,
         name: "_serf_remove-key".into(),
@@ -141,6 +140,7 @@ fn a_recorded_key_operation_changes_no_key_after_all_nodes_have_restarted() {
         relay_factor: 0,
         source_node: "b".into(),
         timeout: 60_000_000_000,
+        extensions: Extensions::EMPTY,
     }
     .encode(&mut query);
     replay(&query, &nodes[0]);

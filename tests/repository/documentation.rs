@@ -352,6 +352,7 @@ const RUNNERS: &[(&str, usize, &str)] = &[
     ),
     ("CONTRIBUTING.md", 1, "tests/run"),
     ("docs/bench.md", 5, "tests/repository/documentation.rs"),
+    ("docs/deployments.md", 5, "tests/repository/deployments.rs"),
     (
         "docs/dns.md",
         4,

@@ -11,6 +11,7 @@ mod circles;
 #[path = "../common/mod.rs"]
 mod common;
 mod configuration_page;
+mod deployments;
 mod documentation;
 mod recipes;
 mod reference_pages;

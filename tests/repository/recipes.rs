@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::common::agent::{Agent, Kind};
+use crate::common::agent::{Agent, Kind, free_port};
 use crate::common::wait_for;
 use serfling::client::QueryReply;
 use serfling::model::QueryRequest;
@@ -29,6 +29,51 @@ fn member(balancer: &Agent, name: &str, role: &str, port: u16) -> Agent {
     Agent::start(Kind::Serfling, &arguments.each_ref().map(String::as_str))
 }
 
+/// Starts the load balancer's agent. The recipe reads `head` in `directory`, writes `list`, and logs to `reloads`.
+fn balancer(
+    kind: Kind,
+    format: &str,
+    directory: &Path,
+    ports: (u16, u16),
+    extra: &[&str],
+) -> Agent {
+    let handler = format!(
+        "-event-handler=member-join,member-update,member-leave,member-failed,member-reap=\
+         SERF_RPC_ADDR=127.0.0.1:{rpc} BALANCE_CLI={cli} BALANCE_FORMAT={format} BALANCE_HEAD={directory}/head \
+         BALANCE_FILE={directory}/list BALANCE_RELOAD='cat {directory}/list >> {directory}/history; echo >> {directory}/reloads' {script}",
+        rpc = ports.0,
+        cli = kind.program(),
+        directory = directory.display(),
+        script = recipe("load-balancer/balance.sh")
+    );
+    // The profile `local` transmits a change twice, which may miss one of three peers until the next push/pull.
+    let arguments = [&[&handler, "-tag=role=lb", "-profile=lan"], extra].concat();
+    Agent::start_at(kind, &arguments, ports)
+}
+
+#[test]
+fn load_balancer_drops_a_server_that_left_while_its_agent_was_stopped() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().join(name);
+    std::fs::write(path("head"), "").unwrap();
+    let ports = (free_port(), free_port());
+    let mut first = balancer(Kind::Serfling, "haproxy", directory.path(), ports, &[]);
+    let staying = member(&first, "web-1", "web", 8080);
+    let mut leaving = member(&first, "web-2", "web", 8081);
+    wait_for("both servers", || read(&path("history")).contains("web-2"));
+    first.connect().leave().unwrap();
+    first.wait_exit();
+    leaving.connect().leave().unwrap();
+    leaving.wait_exit();
+
+    std::fs::remove_file(path("history")).unwrap();
+    let join = format!("-join=127.0.0.1:{}", staying.gossip_port);
+    let _second = balancer(Kind::Serfling, "haproxy", directory.path(), ports, &[&join]);
+    wait_for("only the remaining server", || {
+        read(&path("history")) == "    server web-1 127.0.0.1:8080 check\n"
+    });
+}
+
 #[test]
 fn a_load_balancer_has_the_servers_that_live() {
     for (kind, format) in [
@@ -42,14 +87,8 @@ fn a_load_balancer_has_the_servers_that_live() {
         std::fs::write(path("list"), "").unwrap();
         let private = std::fs::Permissions::from_mode(0o640);
         std::fs::set_permissions(path("list"), private.clone()).unwrap();
-        let handler = format!(
-            "-event-handler=member-join,member-update,member-leave,member-failed,member-reap=\
-             BALANCE_FORMAT={format} BALANCE_HEAD={0}/head BALANCE_FILE={0}/list BALANCE_RELOAD='echo >> {0}/reloads' {1}",
-            folder.path().display(),
-            recipe("load-balancer/balance.sh")
-        );
-        // The profile `local` transmits a change twice, which may miss one of three peers until the next push/pull.
-        let balancer = Agent::start(kind, &[&handler, "-tag=role=lb", "-profile=lan"]);
+        let ports = (free_port(), free_port());
+        let balancer = balancer(kind, format, folder.path(), ports, &[]);
         let shows = |servers: &[(&str, u16)]| {
             let server = |(name, port): &(&str, u16)| match format {
                 "haproxy" => format!("    server {name} 127.0.0.1:{port} check\n"),

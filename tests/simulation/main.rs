@@ -18,6 +18,7 @@ mod history;
 mod keyrings;
 mod merges;
 mod network;
+mod outcomes;
 mod outsiders;
 mod profiles;
 mod reach;

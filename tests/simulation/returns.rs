@@ -215,6 +215,7 @@ fn recorded(name: &str, ltime: u64) -> [Vec<u8>; 2] {
         relay_factor: 0,
         source_node: "n0".into(),
         timeout: 1_000_000_000,
+        extensions: Default::default(),
     }
     .encode(&mut query);
     [event, query]

@@ -53,18 +53,26 @@ impl Queue {
         self.pending.front().map(|pending| pending.sequence)
     }
 
-    pub(super) fn push(&mut self, sequence: u64, event: Event) {
+    /// Appends an event. Without `commands`, its handlers are looked up when it is first considered.
+    pub(super) fn push(
+        &mut self,
+        sequence: u64,
+        event: Event,
+        commands: Option<VecDeque<Arc<str>>>,
+    ) {
         self.bytes += event_bytes(&event);
         self.pending.push_back(Pending {
             sequence,
             event: Arc::new(event),
-            commands: None,
+            commands,
         });
     }
 
-    pub(super) fn drop_oldest(&mut self) {
+    pub(super) fn drop_oldest(&mut self) -> Option<Arc<Event>> {
+        let event = Arc::clone(&self.pending.front()?.event);
         self.remove(0);
         self.skipped = self.skipped.saturating_sub(1);
+        Some(event)
     }
 
     /// Reconsiders the skipped events, because a handler is no longer busy.
@@ -80,10 +88,9 @@ impl Queue {
     ) -> Option<Candidate> {
         while let Some(pending) = self.pending.get_mut(self.skipped) {
             let event = &pending.event;
-            let commands = pending.commands.get_or_insert_with(|| {
-                let matching = scripts.iter().filter(|script| script.matches(event));
-                matching.map(|script| Arc::clone(&script.script)).collect()
-            });
+            let commands = pending
+                .commands
+                .get_or_insert_with(|| matching_commands(scripts, event));
             if let Some(index) = commands.iter().position(|command| !is_busy(command, event)) {
                 return Some(Candidate {
                     sequence: pending.sequence,
@@ -117,6 +124,12 @@ impl Queue {
             self.bytes -= event_bytes(&pending.event);
         }
     }
+}
+
+/// The commands of the handlers that match `event`, in the order of the configuration.
+pub(super) fn matching_commands(scripts: &[EventScript], event: &Event) -> VecDeque<Arc<str>> {
+    let matching = scripts.iter().filter(|script| script.matches(event));
+    matching.map(|script| Arc::clone(&script.script)).collect()
 }
 
 /// The approximate memory that an event holds while it is queued.

@@ -75,14 +75,21 @@ impl Scene {
             .filter_map(|command| match command {
                 HandlerCommand::Answer { query, payload, .. } => {
                     assert_eq!(query, QUERY);
-                    Some(
-                        payload
-                            .map_or_else(|reason| reason, |text| String::from_utf8(text).unwrap()),
-                    )
+                    Some(String::from_utf8(payload).unwrap())
                 }
                 _ => None,
             });
         answers.collect()
+    }
+
+    /// The outcomes since the last call.
+    fn outcomes(&mut self) -> Vec<QueryOutcome> {
+        let commands = self.commands().into_iter();
+        let outcomes = commands.filter_map(|command| match command {
+            HandlerCommand::Outcome(QUERY, outcome) => Some(outcome),
+            _ => None,
+        });
+        outcomes.collect()
     }
 
     fn commands(&mut self) -> Vec<HandlerCommand> {
@@ -249,11 +256,7 @@ fn a_query_is_answered_with_the_end_of_what_was_printed_if_all_went_well() {
     for (job, (printed, result, answer)) in [
         (["0.", "7"], Ok(()), Some("0.7".to_owned())),
         (["", ""], Ok(()), None),
-        (
-            ["0.7", ""],
-            Err("exit status 1".to_owned()),
-            Some("a handler failed: exit status 1".to_owned()),
-        ),
+        (["0.7", ""], Err(ChildError::Status(1)), None),
         (
             [&*long[0], &*long[1]],
             Ok(()),
@@ -309,7 +312,7 @@ fn a_slow_handler_is_terminated_and_then_killed() {
     assert_eq!(scene.commands(), [HandlerCommand::Signal(0, SIGKILL)]);
     scene
         .handlers
-        .handle_exit(scene.now, 0, Err("signal: killed".into()));
+        .handle_exit(scene.now, 0, Err(ChildError::Signal(SIGKILL)));
     scene.handlers.handle_closed(scene.now, 0);
     scene.user("b");
     assert_eq!(scene.started(), ["slow b"]);
@@ -379,4 +382,32 @@ fn events_that_wait_count_with_all_that_they_hold() {
     let least = member("a", &[]);
     assert_eq!(member("a-long-name", &[]), least + 10);
     assert_eq!(member("a-long-name", &[("role", "web")]), least + 17);
+}
+
+#[test]
+fn query_outcome_is_the_first_failure_once_all_handlers_have_finished() {
+    let mut scene = Scene::new(&["query=first", "query=second", "query=third"]);
+    scene.query();
+    scene.print(0, "fetched");
+    scene.end(0);
+    for (job, code, output) in [(1, 2, "No space left"), (2, 3, "skipped")] {
+        assert_eq!(scene.outcomes(), []);
+        scene.print(job, output);
+        let result = Err(ChildError::Status(code));
+        scene.handlers.handle_exit(scene.now, job, result);
+        scene.handlers.handle_closed(scene.now, job);
+    }
+    let failure = QueryOutcome::failed("exit status 2").with_exit_code(2);
+    assert_eq!(scene.outcomes(), [failure.with_output(b"No space left")]);
+}
+
+#[test]
+fn query_outcome_does_not_wait_for_a_daemon_that_the_handler_started() {
+    let mut scene = Scene::new(&["query=start-server"]);
+    scene.query();
+    scene.exit(0);
+    scene.wait(BACKGROUND_WAIT);
+    assert_eq!(scene.outcomes(), [QueryOutcome::ok().with_exit_code(0)]);
+    scene.handlers.handle_closed(scene.now, 0);
+    assert_eq!(scene.outcomes(), []);
 }

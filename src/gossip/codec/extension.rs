@@ -14,7 +14,7 @@
 //! - A type may occur several times, which is how lists are encoded.
 //! - A record must be safe to lose: Serf agents drop the key from every message that they encode again.
 
-use serde::{Deserialize, Deserializer};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::util::msgpack::RawWriter;
 use crate::util::msgpack::value::Bytes;
@@ -47,7 +47,16 @@ pub enum RecordType {
     /// In a Serf state: which events without an ID the sender wants in the answer.
     EventsWanted = 23,
     // Queries.
-
+    /// In a query: the sender wants the outcome on every targeted node.
+    OutcomeRequest = 32,
+    /// In a query: a receiver that already knows the query repeats its reply.
+    OutcomePoll = 33,
+    /// In a query response: the status and flags of an outcome.
+    Outcome = 34,
+    /// In an outcome: the exit status of the handler.
+    ExitCode = 35,
+    /// In an outcome: a human-readable explanation.
+    OutcomeReason = 36,
     // Dissemination.
 }
 
@@ -122,6 +131,12 @@ impl<'a> Extensions<'a> {
 impl<'de: 'a, 'a> Deserialize<'de> for Extensions<'a> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         Bytes::deserialize(deserializer).map(|bytes| Self::new(bytes.0))
+    }
+}
+
+impl Serialize for Extensions<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(self.as_bytes())
     }
 }
 

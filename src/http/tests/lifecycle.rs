@@ -171,9 +171,14 @@ fn answers_that_wait_are_bounded_and_the_lost_ones_counted() {
         let id = sessions
             .connections
             .accept(now, Peer::Unix(1), Service::Http);
-        let mut answers = QueryReplies::new(as_they_come);
+        let mut answers = QueryReplies::new(as_they_come, false);
+        let response = crate::cluster::Output::QueryResponse {
+            query: crate::model::QueryId { ltime: 1, id: 1 },
+            from: "n2".to_owned(),
+            payload: vec![7; 1000],
+        };
         for _ in 0..1000 {
-            answers.add(&mut sessions.connections, id, "n2", Some(&[7; 1000]));
+            answers.add(&mut sessions.connections, id, &response);
         }
         let most = memory(&sessions);
         assert!(most > MEMORY / 2 && most <= 2 * MEMORY, "{most}");

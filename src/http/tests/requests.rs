@@ -284,3 +284,75 @@ fn a_client_that_ends_waits_for_nothing() {
     scene.wait(Duration::from_secs(5));
     assert!(index(&answers(&scene.receive(first)).remove(0)) > known);
 }
+
+#[test]
+fn query_outcomes_are_collected_or_streamed_without_waiting_for_the_timeout() {
+    let mut scene = Scene::new();
+    let row = json!({"Node": "n1", "Status": "no-handler", "ExitCode": null, "Reason": "", "Output": "", "Truncated": false});
+    let collected = scene.request("PUT /v1/query/deploy?outcomes&timeout=5m", "", "v2");
+    assert_eq!(collected.json()["Outcomes"], json!([row]));
+
+    let accept = "Accept: text/event-stream\r\n";
+    let stream = scene.begin("PUT /v1/query/deploy?outcomes", accept, "v2");
+    let text = scene.receive(stream);
+    let events: Vec<_> = text
+        .lines()
+        .filter_map(|line| line.strip_prefix("event: "))
+        .collect();
+    assert_eq!(events, ["targets", "ack", "outcome", "done"]);
+    assert!(text.contains(r#"data: {"Nodes":["n1"]}"#) && text.contains(&row.to_string()));
+
+    let nobody = scene.request("PUT /v1/query/deploy?outcomes&tag=role=web", "", "");
+    assert_eq!(nobody.status, 404);
+}
+
+#[test]
+fn mistyped_parameter_is_rejected_before_anything_changes() {
+    let mut scene = Scene::new();
+    scene.request("PUT /v1/agent/tags", "", r#"{"dc":"east"}"#);
+    let stream = scene.begin("GET /v1/event/stream?event=user,query", "", "");
+    scene.receive(stream);
+    for (target, culprit) in [
+        ("query/deploy?tags=role=web", "'tags'"),
+        ("query/deploy?Node=n2", "'Node'"),
+        ("query/deploy?role=web", "'role'"),
+        ("query/deploy?filter=role==web", "'filter'"),
+        ("query/deploy?tag=role=", "'role'"),
+        ("query/deploy?tag==web", "tag="),
+        ("query/deploy?dc=west", "tag=dc=west"),
+        ("event/fire/deploy?tags=role=web", "'tags'"),
+        ("agent/leave?node=n2", "'node'"),
+        ("agent/force-leave/n2?purge", "'purge'"),
+        ("agent/join/10.0.0.2?reply", "'reply'"),
+        ("agent/tags?role=web", "'role'"),
+    ] {
+        let response = scene.request(&format!("PUT /v1/{target}"), "", "");
+        assert_eq!(response.status, 400, "{target}");
+        assert!(response.body.contains(culprit), "{response:?}");
+    }
+    assert_eq!(scene.receive(stream), "");
+    let consul = "PUT /v1/event/fire/deploy?dc=dc1&token=&ns=default&partition=default";
+    assert_eq!(scene.request(consul, "", "").status, 200);
+}
+
+#[test]
+fn members_are_filtered_by_status_name_and_tag() {
+    let mut scene = Scene::new();
+    scene.request("PUT /v1/agent/tags", "", r#"{"role":"web"}"#);
+    for (filter, count) in [
+        ("status=alive", 1),
+        ("status=failed", 0),
+        ("name=n2", 0),
+        ("tag=role=web", 1),
+        ("tag=role=we", 0),
+    ] {
+        let members = scene.request(&format!("GET /v1/agent/members?{filter}"), "", "");
+        assert_eq!(members.json().as_array().unwrap().len(), count, "{filter}");
+    }
+    assert_eq!(
+        scene
+            .request("GET /v1/agent/members?status=(", "", "")
+            .status,
+        400
+    );
+}

@@ -1,5 +1,8 @@
 //! Received queries that can still be answered, in bounded memory that no sender can fill alone.
 //!
+//! An entry also caches the outcome that this node has reported, so that a lost outcome can be sent again without running
+//! the handler again. Evicting an entry loses that cache, but not the duplicate detection, which `History` owns.
+//!
 //! A query is kept until its deadline, but never longer than [`LIFETIME`]. When there is no room, the
 //! oldest query is dropped: of the same source node if that has used up its share, otherwise of the same sender address
 //! if that has used up its share, otherwise of all. Both shares are needed: forged queries can name any source, and a
@@ -17,7 +20,7 @@ use std::time::{Duration, Instant};
 use super::INTERNAL_PREFIX;
 use crate::model::{ClusterError, QueryId};
 use crate::serf::context::Timer;
-use crate::serf::message::{FLAG_REFUSAL, QueryMessage};
+use crate::serf::message::{QueryMessage, Reporting};
 use crate::util::timer_wheel::{TimerKey, TimerWheel};
 
 /// Most internal queries.
@@ -44,18 +47,19 @@ pub(crate) struct IncomingQuery {
     deadline: Instant,
     timer: TimerKey,
     pub(crate) reply_to: ReplyTo,
-    /// Whether the asker understands refusals.
-    takes_refusals: bool,
-    answered: bool,
+    pub(super) reporting: Reporting,
+    /// Whether the owner reports the outcome explicitly, so that a response does not imply success.
+    pub(super) outcome_deferred: bool,
+    /// The encoded outcome, once it has been reported.
+    pub(super) outcome: Option<Box<[u8]>>,
+    /// When a poll was last answered.
+    pub(super) last_poll: Option<Instant>,
+    pub(super) answered: bool,
     number: u64,
     groups: [Group; 3],
 }
 
 impl IncomingQuery {
-    pub(crate) const fn takes_refusals(&self) -> bool {
-        self.takes_refusals && !self.answered
-    }
-
     /// Marks the query as answered, if it was not and has not expired.
     pub(crate) fn answer(&mut self, now: Instant) -> Result<(), ClusterError> {
         if self.answered {
@@ -140,7 +144,10 @@ impl IncomingQueries {
                 name: (*query.source_node).to_owned(),
                 relay_factor: query.relay_factor,
             },
-            takes_refusals: query.flags & FLAG_REFUSAL != 0,
+            reporting: query.reporting(),
+            outcome_deferred: false,
+            outcome: None,
+            last_poll: None,
             answered: false,
             number,
             groups,
@@ -213,6 +220,7 @@ mod tests {
             relay_factor: 0,
             source_node: format!("n{source}").into(),
             timeout: 1,
+            extensions: Default::default(),
         }
     }
 

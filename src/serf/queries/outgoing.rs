@@ -8,11 +8,11 @@ use std::hash::{BuildHasher, RandomState};
 
 use log::debug;
 
-use crate::cluster::Output;
+use crate::gossip::codec::extension::RecordType;
 use crate::gossip::codec::packet::PACKET_BYTES_MAX;
 use crate::model::{ClusterError, QueryId};
 use crate::serf::context::Asker;
-use crate::serf::message::{FLAG_ACK, FLAG_REFUSAL, QueryResponseMessage};
+use crate::serf::message::{FLAG_ACK, QueryResponseMessage};
 use crate::util::timer_wheel::TimerKey;
 
 /// Most queries of clients that can be in progress at once.
@@ -22,33 +22,14 @@ const HEARD_MIN: usize = 1024;
 /// Most answers of nodes that are no members, for all queries together.
 const STRANGERS_MAX: usize = 8 * 1024;
 
-/// Converts an answer or acknowledgement to an output for a client.
-pub(crate) fn answer_output(answer: &QueryResponseMessage<'_>) -> Output {
-    let query = answer.query();
-    let from = (*answer.from).to_owned();
-    match said(answer) {
-        REFUSAL => Output::QueryRefused {
-            query,
-            from,
-            reason: String::from_utf8_lossy(answer.payload).into_owned(),
-        },
-        ACK => Output::QueryAck { query, from },
-        _ => Output::QueryResponse {
-            query,
-            from,
-            payload: answer.payload.to_vec(),
-        },
-    }
-}
-
-/// What a node has said to a query, as bits.
+/// The kinds of replies, as bits of the set that a node has sent.
 const ANSWER: u8 = 1;
 const ACK: u8 = 2;
-const REFUSAL: u8 = 4;
+const OUTCOME: u8 = 4;
 
-const fn said(answer: &QueryResponseMessage<'_>) -> u8 {
-    if answer.flags & FLAG_REFUSAL != 0 {
-        REFUSAL
+fn said(answer: &QueryResponseMessage<'_>) -> u8 {
+    if answer.extensions.get(RecordType::Outcome).is_some() {
+        OUTCOME
     } else if answer.flags & FLAG_ACK != 0 {
         ACK
     } else {

@@ -254,8 +254,8 @@ fn a_key_changes_only_for_a_node_that_asks_now() {
         presence.encode(&mut said);
         Some(said)
     };
-    let (serfs, ours) = (0, FLAG_REFUSAL);
-    for (flags, said, counts) in [
+    let (serfs, ours) = (Extensions::default(), Extensions::EMPTY);
+    for (extensions, said, counts) in [
         (ours, says(Some(7)), true),
         // It asks for something else, or for nothing.
         (ours, says(Some(8)), false),
@@ -276,7 +276,8 @@ fn a_key_changes_only_for_a_node_that_asks_now() {
         let held = scene.serf.gauges().held;
         let query = QueryMessage {
             id: 7,
-            ..query("_serf_remove-key", &payload, flags)
+            extensions,
+            ..query("_serf_remove-key", &payload, 0)
         };
         scene.hear_query(&query);
         let keys = |scene: &Scene| scene.serf.gossip().keyring().unwrap().keys().len();
@@ -286,7 +287,7 @@ fn a_key_changes_only_for_a_node_that_asks_now() {
             scene.serf.handle_proved(Some(7), said.as_deref());
             scene.serf.settle();
         }
-        assert_eq!(keys(&scene) == 1, counts, "{flags} {said:?}");
+        assert_eq!(keys(&scene) == 1, counts, "{extensions:?} {said:?}");
         assert_eq!(scene.serf.gauges().held, held);
     }
 }

@@ -161,6 +161,7 @@ impl Attacker {
             relay_factor: rng.random_range(0..4),
             source_node: "x".into(),
             timeout: u64::MAX / 4,
+            extensions: Default::default(),
         };
         user(|out| query.encode(out))
     }
@@ -209,6 +210,7 @@ impl Attacker {
             id: query.id,
             ltime: query.ltime,
             payload: &payload,
+            extensions: Default::default(),
         };
         user(|out| response.encode(out))
     }

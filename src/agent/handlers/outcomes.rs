@@ -1,0 +1,69 @@
+//! Combines the results of all handlers of a query into the one outcome that the node reports.
+//!
+//! The outcome is that of the first handler that failed, or else that of the first handler with output. It is complete when
+//! every handler has finished.
+
+use std::collections::HashMap;
+
+use crate::model::{OutcomeStatus, QueryId, QueryOutcome};
+use crate::reactor::ChildError;
+
+/// The queries whose handlers have not all finished. Each entry corresponds to a queued or running handler, which bounds
+/// their number.
+#[derive(Debug, Default)]
+pub(super) struct PendingOutcomes {
+    queries: HashMap<QueryId, Pending>,
+}
+
+#[derive(Debug)]
+struct Pending {
+    unfinished: usize,
+    outcome: Option<QueryOutcome>,
+}
+
+impl PendingOutcomes {
+    /// Registers a query that `handlers` handlers will process. There must be at least one.
+    pub(super) fn expect(&mut self, query: QueryId, handlers: usize) {
+        let pending = Pending {
+            unfinished: handlers,
+            outcome: None,
+        };
+        self.queries.insert(query, pending);
+    }
+
+    /// Records the result of one handler. Returns the combined outcome if that handler was the last.
+    pub(super) fn record(&mut self, query: QueryId, outcome: QueryOutcome) -> Option<QueryOutcome> {
+        let pending = self.queries.get_mut(&query)?;
+        let earlier = pending.outcome.as_ref();
+        if earlier.is_none_or(|earlier| priority(&outcome) > priority(earlier)) {
+            pending.outcome = Some(outcome);
+        }
+        pending.unfinished -= 1;
+        if pending.unfinished > 0 {
+            return None;
+        }
+        self.queries.remove(&query)?.outcome
+    }
+
+    /// Gives up on a query whose remaining handlers will not run. Returns its outcome.
+    pub(super) fn discard(&mut self, query: QueryId) -> QueryOutcome {
+        self.queries.remove(&query);
+        QueryOutcome::failed("dropped from the full handler queue")
+    }
+}
+
+fn priority(outcome: &QueryOutcome) -> (bool, bool) {
+    let failed = outcome.status != OutcomeStatus::Ok;
+    (failed, !failed && !outcome.output.is_empty())
+}
+
+/// The outcome of a single handler, without its output.
+pub(super) fn outcome_of(result: &Result<(), ChildError>) -> QueryOutcome {
+    match result {
+        Ok(()) => QueryOutcome::ok().with_exit_code(0),
+        Err(error @ ChildError::Status(code)) => {
+            QueryOutcome::failed(error.to_string()).with_exit_code(*code)
+        }
+        Err(error) => QueryOutcome::failed(error.to_string()),
+    }
+}

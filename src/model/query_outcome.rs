@@ -1,0 +1,178 @@
+//! The outcome of a query on one node: whether its handler succeeded, and if not, why.
+
+use std::borrow::Cow;
+use std::fmt;
+
+use serde::Serialize;
+
+/// The classification of a [`QueryOutcome`].
+///
+/// A node reports the first three itself. The agent that sent the query infers the others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
+pub enum OutcomeStatus {
+    /// All handlers succeeded, or an application responded.
+    Ok,
+    /// A handler failed.
+    Failed,
+    /// The node has no handler for the query.
+    NoHandler,
+    /// The node acknowledged the query, but reported no result before the deadline. The handler may still be running.
+    TimedOut,
+    /// The node is listed as alive, but never replied. The handler may have run if only the replies were lost.
+    Unreachable,
+    /// The node has failed, has left, or is not a member.
+    Down,
+    /// A Serf agent acknowledged the query and sent no response. Serf agents do not distinguish a failure, a missing
+    /// handler, a slow handler and a success without output.
+    Unknown,
+}
+
+impl OutcomeStatus {
+    /// Every status, in the order used by summaries.
+    pub const ALL: &'static [Self] = &[
+        Self::Ok,
+        Self::Failed,
+        Self::NoHandler,
+        Self::TimedOut,
+        Self::Unreachable,
+        Self::Down,
+        Self::Unknown,
+    ];
+
+    /// The name used by the CLI, JSON and RPC, such as `no-handler`.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::Failed => "failed",
+            Self::NoHandler => "no-handler",
+            Self::TimedOut => "timed-out",
+            Self::Unreachable => "unreachable",
+            Self::Down => "down",
+            Self::Unknown => "unknown",
+        }
+    }
+}
+
+impl fmt::Display for OutcomeStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.as_str())
+    }
+}
+
+/// The result of a query on one node. Request it with [`QueryRequest::request_outcomes`](super::QueryRequest::request_outcomes).
+///
+/// ```
+/// use serfling::model::{OutcomeStatus, QueryOutcome};
+///
+/// let outcome = QueryOutcome::failed("migration 12 failed").with_output(b"duplicate column: email");
+/// assert_eq!(outcome.status, OutcomeStatus::Failed);
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct QueryOutcome {
+    /// The classification.
+    pub status: OutcomeStatus,
+    /// The exit status of the handler, if it is a script that exited normally.
+    pub exit_code: Option<u8>,
+    /// A human-readable explanation, such as `exit status 2`. Empty if the status needs none.
+    pub reason: String,
+    /// The end of the handler's output.
+    pub output: Vec<u8>,
+    /// Whether the beginning of the output is missing.
+    pub truncated: bool,
+}
+
+impl QueryOutcome {
+    /// The maximum length of the output, in bytes. An outcome of this size still fits into one packet.
+    pub const OUTPUT_BYTES_MAX: usize = 768;
+
+    pub(crate) fn new(status: OutcomeStatus, reason: impl Into<String>) -> Self {
+        Self {
+            status,
+            exit_code: None,
+            reason: reason.into(),
+            output: Vec::new(),
+            truncated: false,
+        }
+    }
+
+    /// A success.
+    #[must_use]
+    pub fn ok() -> Self {
+        Self::new(OutcomeStatus::Ok, "")
+    }
+
+    /// A failure. Only the first 128 bytes of `reason` are transmitted.
+    pub fn failed(reason: impl Into<String>) -> Self {
+        Self::new(OutcomeStatus::Failed, reason)
+    }
+
+    /// The outcome on a node that does not handle the query.
+    #[must_use]
+    pub fn no_handler() -> Self {
+        Self::new(OutcomeStatus::NoHandler, "")
+    }
+
+    /// Sets the exit status.
+    #[must_use]
+    pub const fn with_exit_code(mut self, code: u8) -> Self {
+        self.exit_code = Some(code);
+        self
+    }
+
+    /// Sets the output to the last [`OUTPUT_BYTES_MAX`](Self::OUTPUT_BYTES_MAX) bytes of `output`.
+    #[must_use]
+    pub fn with_output(mut self, output: &[u8]) -> Self {
+        let mut start = output.len().saturating_sub(Self::OUTPUT_BYTES_MAX);
+        if start > 0 {
+            self.truncated = true;
+            // Skip the rest of a UTF-8 sequence that the cut has split.
+            let first = output.iter().skip(start).take(3);
+            start += first.take_while(|byte| **byte & 0xc0 == 0x80).count();
+        }
+        self.output = output.get(start..).unwrap_or_default().to_vec();
+        self
+    }
+
+    /// The JSON representation, which the CLI and the HTTP API share.
+    pub(crate) fn row<N: Serialize>(&self, node: N) -> OutcomeRow<'_, N> {
+        OutcomeRow {
+            node,
+            status: self.status.as_str(),
+            exit_code: self.exit_code,
+            reason: &self.reason,
+            output: String::from_utf8_lossy(&self.output),
+            truncated: self.truncated,
+        }
+    }
+}
+
+/// A [`QueryOutcome`] with its node's name, for JSON.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct OutcomeRow<'a, N> {
+    node: N,
+    status: &'static str,
+    exit_code: Option<u8>,
+    reason: &'a str,
+    output: Cow<'a, str>,
+    truncated: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_output_keeps_its_end_at_a_character_boundary() {
+        let exact = QueryOutcome::ok().with_output(&[b'x'; QueryOutcome::OUTPUT_BYTES_MAX]);
+        assert!(!exact.truncated);
+        let text = format!("{}!", "é".repeat(1000));
+        let long = QueryOutcome::ok().with_output(text.as_bytes());
+        assert!(long.truncated);
+        assert_eq!(long.output.len(), QueryOutcome::OUTPUT_BYTES_MAX - 1);
+        assert!(String::from_utf8(long.output).unwrap().ends_with("é!"));
+    }
+}
