@@ -90,7 +90,7 @@ impl Discovery {
             Err(error) => {
                 // The sockets are opened with the next change.
                 if before.is_some() {
-                    warn!("agent.mdns: Can't look for nodes now: {error}");
+                    warn!("agent.mdns: Discovery is temporarily unavailable: {error}");
                 }
                 None
             }
@@ -171,7 +171,7 @@ fn open_port(interface: &MulticastInterface) -> Result<MulticastPort, StartError
     MulticastPort::open(interface).map_err(|error| {
         let name = &interface.name;
         refuse(format!(
-            "can't use multicast DNS on interface {name}: {error}"
+            "cannot use multicast DNS on interface {name}: {error}"
         ))
     })
 }

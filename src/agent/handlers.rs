@@ -26,9 +26,9 @@ use std::time::{Duration, Instant};
 use log::{debug, error, warn};
 use signal_hook::consts::{SIGKILL, SIGTERM};
 
-pub use self::invocation::EventScript;
 pub(super) use self::invocation::child;
 pub(crate) use self::invocation::tags;
+pub use self::invocation::{EventScript, InvalidHandler};
 use self::outcomes::{PendingOutcomes, outcome_of};
 use self::queue::{Candidate, Queue, matching_commands};
 use crate::model::{Event, HandlerFigures, Histogram, MemoryBudget, QueryId, QueryOutcome};

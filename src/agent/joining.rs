@@ -14,7 +14,11 @@ use log::{error, info, warn};
 use super::config::Config;
 use super::log::LogControl;
 use crate::cluster::Cluster;
-use crate::model::{JoinFailures, Operation, OperationId, Outcome};
+use crate::model::{JoinFailures, MemberStatus, Operation, OperationId, Outcome};
+
+/// Serf counts a node that joins its own address as a success, and scripts wait for that line. This line follows it.
+const ONLY_SELF: &str =
+    "The join reached only this node itself; there are no other live members yet";
 
 /// The joins at the start of an agent.
 #[derive(Debug, Default)]
@@ -83,13 +87,14 @@ impl Joining {
         }
     }
 
-    /// Handles the end of one of the agent's joins. Returns whether the agent must end, because all attempts failed.
-    pub(super) fn handle_completed(
+    /// Handles the completion of a startup join. Returns whether the agent must exit because all attempts failed.
+    pub(super) fn handle_completed<C: Cluster>(
         &mut self,
         now: Instant,
         operation_id: OperationId,
         outcome: &Outcome,
         log: Option<&LogControl>,
+        cluster: &C,
     ) -> bool {
         let Outcome::Joined { count, failures } = outcome else {
             return false;
@@ -101,6 +106,9 @@ impl Joining {
                 (Some(log), Some(failures)) => log.say_end(&format!("==> {failures}")),
                 (Some(log), None) => {
                     log.say(&format!("    {}", completed(*count)));
+                    if is_alone(cluster) {
+                        log.say(&format!("    {ONLY_SELF}"));
+                    }
                     stream_log(log);
                 }
                 (None, _) => {}
@@ -113,6 +121,9 @@ impl Joining {
         tell(*count, failures.as_ref());
         let Some(failures) = failures else {
             info!("agent: {}", completed(*count));
+            if is_alone(cluster) {
+                warn!("agent: {ONLY_SELF}");
+            }
             return false;
         };
         self.attempts += 1;
@@ -135,6 +146,13 @@ fn tell(count: usize, failures: Option<&JoinFailures>) {
     if let Some(failures) = failures {
         warn!("agent: error joining: {}", failures.to_string().trim_end());
     }
+}
+
+/// Whether the local node is the only live member.
+fn is_alone<C: Cluster>(cluster: &C) -> bool {
+    let mut alive = 0;
+    cluster.visit_members(&mut |member| alive += usize::from(member.status == MemberStatus::Alive));
+    alive <= 1
 }
 
 fn completed(count: usize) -> String {

@@ -324,11 +324,11 @@ impl Program {
                 }
                 node.with_cluster(now, |serf| self.advance_discovery(now, serf));
             }
-            event => self.handle_other(now, event),
+            event => self.handle_other(now, event, node.cluster()),
         }
     }
 
-    fn handle_other(&mut self, now: Instant, event: NodeEvent) {
+    fn handle_other(&mut self, now: Instant, event: NodeEvent, serf: &Serf) {
         match event {
             NodeEvent::Left => self.leaving_until = None,
             NodeEvent::Event(event) => {
@@ -354,7 +354,7 @@ impl Program {
                 }
                 if self
                     .joining
-                    .handle_completed(now, operation_id, &outcome, self.log)
+                    .handle_completed(now, operation_id, &outcome, self.log, serf)
                 {
                     self.stop_abruptly();
                 }

@@ -30,6 +30,14 @@ pub(super) fn join(arguments: &Arguments) -> Result {
     print(&format!(
         "Successfully joined cluster by contacting {count} nodes."
     ));
+    // Serf reports success when an agent joins its own address.
+    let members = client.members().unwrap_or_default();
+    let alive = members.iter().filter(|it| it.status == MemberStatus::Alive);
+    if alive.count() == 1 {
+        print_error(
+            "Warning: the agent reached only itself and has no other live members; specify the address of another node",
+        );
+    }
     Ok(())
 }
 

@@ -135,7 +135,7 @@ fn carry_out(client: &mut Client, operation: &KeyOperation) -> Result<KeyReport>
 
 /// Warns about members that lose key changes when they restart.
 fn tell_of_restarts(report: &KeyReport) {
-    let (names, count) = (&report.forgetful, report.forgetful.len());
+    let (names, count) = (&report.not_persisted, report.not_persisted.len());
     if count > 0 {
         print_error(&format!(
             "Warning: {count} of {} members have no keyring file and will revert to their -encrypt key after a restart: {}",
@@ -147,7 +147,7 @@ fn tell_of_restarts(report: &KeyReport) {
 
 /// Counts the members that do not report whether they have a keyring file, such as Serf agents.
 fn unknown(report: &KeyReport) -> u64 {
-    let told = report.kept + report.forgetful.len() as u64;
+    let told = report.persisted + report.not_persisted.len() as u64;
     report.responses.saturating_sub(told)
 }
 
@@ -182,7 +182,7 @@ fn rotate_keys(client: &mut Client) -> Result {
         };
     }
     print("==> All members now use only the new key. Set it as encrypt_key on new members");
-    let names = some_names(report.forgetful.iter().map(String::as_str));
+    let names = some_names(report.not_persisted.iter().map(String::as_str));
     if !names.is_empty() {
         print(&format!(
             "Update encrypt_key on {names}; otherwise they cannot rejoin after a restart"

@@ -444,8 +444,12 @@ fn read_keys(reply: &Message) -> Result<KeyReply> {
             .collect(),
         keys: body.keys.map(|keys| owned(keys).collect()),
         primary_keys: owned(rings.primary).collect(),
-        kept: rings.kept,
-        forgetful: rings.forgetful.into_iter().map(Text::into_owned).collect(),
+        persisted: rings.persisted,
+        not_persisted: rings
+            .not_persisted
+            .into_iter()
+            .map(Text::into_owned)
+            .collect(),
         nodes: body.num_nodes,
         errors: body.num_err,
         responses: body.num_resp,

@@ -97,10 +97,10 @@ pub struct KeyReport {
     /// Number of nodes that encrypt with each key (base64), if the operation lists keys. More than one key means that a
     /// change has not reached every node. Serf's own agents do not tell clients.
     pub primary_keys: Vec<(String, u64)>,
-    /// Number of nodes that say that they keep their keys in a file. Serf's own agents do not say.
-    pub kept: u64,
-    /// Names of the nodes that say that they do not, so that they forget a change when they are started again.
-    pub forgetful: Vec<String>,
+    /// Number of nodes that report saving their keyring to a file. Serf agents do not report this.
+    pub persisted: u64,
+    /// Names of the nodes that report having no keyring file. They lose key changes when they restart.
+    pub not_persisted: Vec<String>,
     /// Number of nodes that were asked.
     pub nodes: u64,
     /// Number of nodes that failed.

@@ -403,13 +403,13 @@ fn key_response(report: &KeyReport, is_extended: bool) -> KeyResponse<'_> {
         keys.map(|(key, count)| (Text::new(key), *count)).collect()
     }
     let messages = report.messages.iter();
-    let forgetful = report.forgetful.iter();
+    let not_persisted = report.not_persisted.iter();
     KeyResponse {
         keys: report.keys.as_deref().map(counts),
         rings: is_extended.then(|| KeyringsInfo {
             primary: counts(&report.primary_keys),
-            kept: report.kept,
-            forgetful: forgetful.map(|name| Text::new(name)).collect(),
+            persisted: report.persisted,
+            not_persisted: not_persisted.map(|name| Text::new(name)).collect(),
         }),
         messages: messages
             .map(|(node, text)| (Text::new(node), Text::new(text)))

@@ -107,8 +107,8 @@ fn add_answer(report: &mut KeyReport, from: &str, payload: &[u8]) {
     report.responses += 1;
     report.errors += u64::from(failed);
     match kept.filter(|_| !failed) {
-        Some(true) => report.kept += 1,
-        Some(false) => report.forgetful.push(from.to_owned()),
+        Some(true) => report.persisted += 1,
+        Some(false) => report.not_persisted.push(from.to_owned()),
         None => {}
     }
     if failed || !message.is_empty() {

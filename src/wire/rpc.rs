@@ -315,15 +315,15 @@ messages! {
         rings: Option<KeyringsInfo<'a>>,
     }
 
-    /// What nodes say about their keyrings, for extended clients.
+    /// Keyring details, sent to extended clients.
     KeyringsInfo<'a> {
         /// Number of nodes that encrypt with each key.
         #[serde(borrow)]
         primary: Pairs<'a, u64>,
-        /// Number of nodes that keep their keyring in a file.
-        kept: u64,
+        /// Number of nodes that save their keyring to a file.
+        persisted: u64,
         /// Names of nodes that do not.
-        forgetful: Vec<Text<'a>>,
+        not_persisted: Vec<Text<'a>>,
     }
 
     /// Body of the response to [`Command::GetCoordinate`].

@@ -198,3 +198,38 @@ fn statsd_gets_the_reference_s_names() {
     }
     println!("the reference's: {:?}, ours: {:?}", names[0], names[1]);
 }
+
+#[test]
+fn joining_only_the_local_node_is_reported() {
+    const ONLY_SELF: &str = "The join reached only this node itself";
+    for flag in ["-join", "-retry-join"] {
+        let (rpc, gossip) = (free_port(), free_port());
+        let address = format!("127.0.0.1:{gossip}");
+        let agent = Agent::start_at(
+            Kind::Serfling,
+            &[&format!("{flag}={address}")],
+            (rpc, gossip),
+        );
+        wait_for("the note", || agent.log().contains(ONLY_SELF));
+        assert!(
+            agent
+                .log()
+                .contains("Join completed. Synced with 1 initial agents")
+        );
+        let join = || crate::common::cli::run(Kind::Serfling, rpc, &["join", &address]);
+        let output = join();
+        let warning = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            output.status.success() && warning.contains("reached only itself"),
+            "{output:?}"
+        );
+
+        let other = Agent::start(Kind::Serfling, &["-node=n2", &format!("{flag}={address}")]);
+        wait_for("the join", || other.log().contains("Join completed"));
+        // The agent handles this request after it has logged everything about the join.
+        other.connect().user_event("marker", b"", false).unwrap();
+        wait_for("the marker", || other.log().contains("marker"));
+        assert!(!other.log().contains(ONLY_SELF), "{}", other.log());
+        wait_for("no more warning", || join().stderr.is_empty());
+    }
+}

@@ -416,7 +416,7 @@ const DISCOVERY: &[(&[&str], &str, &str)] = &[
     (
         &[],
         "-bind=127.0.0.1 -discover=x -dns-addr=0.0.0.0:5353",
-        "can't use multicast DNS on interface lo: Address already in use",
+        "cannot use multicast DNS on interface lo: Address already in use",
     ),
 ];
 #[cfg(not(feature = "mdns"))]

@@ -177,7 +177,7 @@ fn discovery_again() {
     let [one, two] = net.hosts();
     let a = one.start(Serfling, "a", "-discover=x");
     one.inside.ip("link del eth0");
-    a.wait_log("Can't look for nodes now");
+    a.wait_log("Discovery is temporarily unavailable");
     net.connect(&one.inside, "eth0");
     one.inside.ip("address add 10.0.0.7/24 dev eth0");
     a.wait_log("announcing 10.0.0.7");

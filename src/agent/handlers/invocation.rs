@@ -6,8 +6,7 @@ use std::fmt::Write as _;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use crate::model::EventFilter;
-use crate::model::{Event, Member, MemberEvent};
+use crate::model::{Event, EventFilter, InvalidFilter, Member, MemberEvent};
 use crate::reactor::ChildSpec;
 use crate::util::lossless;
 
@@ -20,15 +19,26 @@ pub struct EventScript {
     pub script: Arc<str>,
 }
 
-impl FromStr for EventScript {
-    type Err = String;
+/// An event handler definition has an invalid filter.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{text:?}: {source}")]
+pub struct InvalidHandler {
+    text: String,
+    source: InvalidFilter,
+}
 
-    /// Reads a handler. The filter is the part before the first `=`.
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for EventScript {
+    type Err = InvalidHandler;
+
+    /// Parses a handler. The filter is the part before the first `=`.
+    fn from_str(text: &str) -> Result<Self, InvalidHandler> {
         let (filter, script) = text.split_once('=').unwrap_or(("", text));
         let filters = EventFilter::parse_list(filter);
         Ok(Self {
-            filters: filters.map_err(|error| format!("{text:?}: {error}"))?,
+            filters: filters.map_err(|source| InvalidHandler {
+                text: text.to_owned(),
+                source,
+            })?,
             script: script.into(),
         })
     }

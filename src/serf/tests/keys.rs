@@ -89,7 +89,7 @@ fn key_operations_run_one_after_the_other_and_count_who_answered() {
         nodes: 2,
         responses: 1,
         messages: vec![("n2".to_owned(), "no answer in time".to_owned())],
-        forgetful: vec!["me".to_owned()],
+        not_persisted: vec!["me".to_owned()],
         ..KeyReport::default()
     };
     let (responses, nodes) = (1, 2);

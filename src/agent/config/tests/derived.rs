@@ -50,13 +50,16 @@ fn values_that_cannot_work_are_rejected() {
             r#"{"probe_interval": "100ms"}"#,
             "probe_timeout: 500ms must be shorter than the probe_interval of 100ms",
         ),
-        (r#"{"probe_interval": "0s"}"#, "probe_interval: 0ns"),
+        (
+            r#"{"probe_interval": "0s"}"#,
+            "probe_interval: must be between",
+        ),
         (
             r#"{"gossip_interval": "5s"}"#,
             "gossip_interval: 5s is longer than the suspicion timeout of 4s",
         ),
-        (r#"{"gossip_nodes": 0}"#, "gossip_nodes: 0"),
-        (r#"{"packet_bytes": 100}"#, "packet_bytes: 100"),
+        (r#"{"gossip_nodes": 0}"#, "gossip_nodes: must be between"),
+        (r#"{"packet_bytes": 100}"#, "packet_bytes: must be between"),
         (
             r#"{"memory_budget_bytes": 32}"#,
             "memory_budget_bytes: 32 is below the minimum",
