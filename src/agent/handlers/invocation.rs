@@ -225,7 +225,7 @@ mod tests {
 
     #[test]
     fn a_command_with_an_equals_sign_needs_a_filter() {
-        let error = "a.sh --x=y".parse::<EventScript>().unwrap_err();
+        let error = "a.sh --x=y".parse::<EventScript>().unwrap_err().to_string();
         assert!(error.starts_with("\"a.sh --x=y\": invalid event filter 'a.sh --x'"));
     }
 }
