@@ -58,6 +58,10 @@ impl Gossip {
         options: BroadcastOptions,
     ) {
         self.cx.now = now;
+        if options.direct && queue.is_transient() && self.unidentified() > 0 {
+            // Unidentified members count as Serf agents, which limits the send rate.
+            self.greetings.identify(&mut self.cx, &self.members);
+        }
         let message = SharedMessage::user(message);
         self.dissemination
             .broadcast(&mut self.cx, &self.members, queue, message, options);
@@ -154,22 +158,23 @@ impl Gossip {
 
     /// Stops looking for others and doubting them, because this node leaves.
     pub fn stop_looking(&mut self) {
-        self.checks.stop();
+        self.validator.stop(&mut self.cx);
         self.reconnect.stop();
     }
 
     /// Asks a node from `at` on whether it lives, whatever others say. [`GossipEvent::Verified`] follows if it does.
     pub fn verify(&mut self, at: Instant, name: &str) {
         if let Some(id) = self.members.set_unanswered(name) {
-            self.checks.doubt(&mut self.cx, &self.members, at, id);
+            self.validator
+                .check_liveness(&mut self.cx, &self.members, at, id);
         }
     }
 
     /// Checks whether the node at this address really has this node's name, from `at` on. If it does,
     /// [`GossipEvent::Outranked`] follows, and otherwise [`GossipEvent::Unrivalled`].
     pub fn challenge(&mut self, at: Instant, rival: SocketAddr) {
-        self.checks
-            .challenge(&mut self.cx, &self.members, at, rival);
+        self.validator
+            .check_rival(&mut self.cx, &self.members, at, rival);
     }
 
     /// Marks a node as verified: it has answered this one.
@@ -218,13 +223,19 @@ impl Gossip {
 
     /// Sets the payload of this node's acks.
     pub fn set_ack_payload(&mut self, payload: Vec<u8>) {
-        self.probes.set_ack_payload(payload);
+        self.responder.payload = payload;
     }
 
     /// Sets the delegate's extension records, encoded, for acks to serfling members. The prober receives them in
     /// [`GossipEvent::Acked`]. They share a packet with the ack, so they should stay below 512 bytes.
     pub fn set_ack_records(&mut self, records: &[u8]) {
-        self.probes.set_ack_records(records);
+        records.clone_into(&mut self.responder.records);
+    }
+
+    /// Sets the delegate's part of the digest. Nodes whose values keep differing start a push/pull, so the value must be equal on
+    /// two nodes that have merged each other's state.
+    pub const fn set_state_digest(&mut self, digest: u32) {
+        self.responder.delegate_digest = digest;
     }
 
     /// Picks up to `count` random live members that are known to run serfling, verified ones first.
@@ -318,7 +329,7 @@ impl Gossip {
     /// Since when nobody answers this node, and whether pings arrive meanwhile.
     pub(crate) fn silence(&self, now: Instant) -> Option<(Instant, bool)> {
         let patience = self.cx.timing.probe_timeout;
-        self.probes.silence(now, patience)
+        self.probes.isolation(now, patience)
     }
 
     /// Whether packets reach this address only through other nodes.
@@ -392,7 +403,7 @@ impl Gossip {
             nodes: self.members.nodes.len(),
             timers: self.cx.timers.len(),
             streams: self.streams.len(),
-            relays: self.probes.relays(),
+            relays: self.cx.challenges.relays(),
             merges: self.push_pulls.merges.len(),
             joins: self.joins.len(),
             join_attempts: self.joins.running(),

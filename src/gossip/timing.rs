@@ -13,8 +13,6 @@ use crate::util::timer_wheel::TimerWheel;
 /// Bounds of intervals and timeouts. The timer wheel counts milliseconds; a year times all multipliers is still a time.
 const TIME_MIN: Duration = Duration::from_millis(1);
 const TIME_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
-/// From so many nodes on, it matters what each tells all others when they start together.
-pub(crate) const MANY: usize = 64;
 /// Highest multiplier, and most nodes that a gossip round or an indirect probe goes to.
 const FACTOR_MAX: u32 = 1000;
 /// Valid values of [`Timing::broadcast_rate`].
@@ -259,8 +257,6 @@ pub(crate) enum Timer {
     ClaimFormer,
     LeaveFormer,
     ReturnFromFormer,
-    /// An indirect ping was not answered.
-    Relay(u32),
     /// Deadline of a stream.
     Stream(StreamId),
     /// Deadline of a name lookup.

@@ -477,6 +477,11 @@ impl<C: Cluster> Node<C> {
 
     /// Continues with requests that had to wait for this turn. Call this once per turn. Returns whether there are more.
     pub fn handle_ready(&mut self, now: Instant) -> bool {
+        self.continue_requests(now, true)
+    }
+
+    /// Like [`handle_ready`](Self::handle_ready), but expensive requests keep waiting unless `may_take_long` is set.
+    pub(crate) fn continue_requests(&mut self, now: Instant, may_take_long: bool) -> bool {
         self.begin_turn();
         self.rpc.report_drops(&mut self.sessions);
         Rpc::look_for_room(&mut self.sessions, &self.cluster);
@@ -494,7 +499,7 @@ impl<C: Cluster> Node<C> {
                 break;
             }
         }
-        if let Some(mut share) = self.sessions.slow_share() {
+        if may_take_long && let Some(mut share) = self.sessions.slow_share() {
             while let Some(id) = self.sessions.poll_slow() {
                 self.converse(now, id, &[]);
                 if share.is_over() {

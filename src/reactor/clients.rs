@@ -44,6 +44,8 @@ pub(crate) struct ClientSockets {
     first_token: usize,
     /// Clients that may have something to read.
     readable: VecDeque<SessionId>,
+    /// How many clients at the front of `readable` belong to the current pass.
+    left_in_pass: usize,
     /// Clients whose last write ended early because of the limits.
     unwritten: VecDeque<SessionId>,
     /// A buffer for combining data before a write.
@@ -60,6 +62,7 @@ impl ClientSockets {
             clients: Vec::new(),
             first_token,
             readable: VecDeque::new(),
+            left_in_pass: 0,
             unwritten: VecDeque::new(),
             gathered: Gathered::default(),
             bytes_left: 0,
@@ -133,9 +136,17 @@ impl ClientSockets {
             .filter(|client| client.id == id)
     }
 
-    /// Number of clients that may have something to read.
-    pub(crate) fn readable(&self) -> usize {
-        self.readable.len()
+    /// Number of clients left in the current pass over the readable clients. Starts the next pass if the last one is complete.
+    pub(crate) fn continue_pass(&mut self) -> usize {
+        if self.left_in_pass == 0 {
+            self.left_in_pass = self.readable.len();
+        }
+        self.left_in_pass
+    }
+
+    /// Whether every client that was readable when the pass began has been read once.
+    pub(crate) const fn is_pass_complete(&self) -> bool {
+        self.left_in_pass == 0
     }
 
     /// Reads once from the next client that may have something to read. Returns what it has sent, which is empty at the
@@ -145,6 +156,7 @@ impl ClientSockets {
         connections: &mut Connections,
         scratch: &'a mut [u8],
     ) -> Option<(SessionId, &'a [u8])> {
+        self.left_in_pass = self.left_in_pass.saturating_sub(1);
         let id = self.readable.pop_front()?;
         let client = self.get(id)?;
         client.queued = false;

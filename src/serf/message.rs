@@ -208,19 +208,35 @@ mod ip {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct JoinMessage<'a> {
-    /// Whether the node joins now, and refutes nothing. Serf's agents skip this key, and never send it.
-    #[serde(
-        rename = "Joins",
-        deserialize_with = "or_zero",
-        skip_serializing_if = "std::ops::Not::not"
-    )]
-    pub joins: bool,
     /// Lamport time of the members' clock.
     #[serde(rename = "LTime", deserialize_with = "or_zero")]
     pub ltime: u64,
     /// Name of the node.
     #[serde(rename = "Node", borrow, deserialize_with = "node_name")]
     pub node: Cow<'a, str>,
+    /// Whether the node is joining now, rather than refuting a leave. An extension record, which Serf agents never send.
+    #[serde(
+        rename = "X",
+        with = "joining",
+        skip_serializing_if = "std::ops::Not::not"
+    )]
+    pub joins: bool,
+}
+
+/// The extension records of a [`JoinMessage`].
+mod joining {
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    use crate::gossip::codec::extension::{Extensions, RecordType};
+
+    pub(super) fn serialize<S: Serializer>(_: &bool, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_bytes(&[RecordType::Joining.into(), 0])
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<bool, D::Error> {
+        let extensions = Extensions::deserialize(from)?;
+        Ok(extensions.get(RecordType::Joining).is_some())
+    }
 }
 
 impl JoinMessage<'_> {

@@ -72,7 +72,7 @@ pub(crate) const SHOTS: &[Named] = &[
                 ("Name", "_serf_ping".into()),
                 (
                     "Payload",
-                    Value::Binary(format!("why {}", member(at)).into()),
+                    Value::Binary([&[5, member(at).len() as u8], member(at).as_bytes()].concat()),
                 ),
             ];
             serf(QUERY, fields)

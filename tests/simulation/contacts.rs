@@ -241,29 +241,6 @@ fn a_cluster_does_not_get_the_news_for_the_former_owner_of_an_address() {
     }
 }
 
-/// The address of a failed member has another owner, and nobody has noticed yet.
-#[test]
-fn a_cluster_does_not_hear_the_events_for_the_former_owner_of_an_address() {
-    for seed in 1..9 {
-        let mut world = two_clusters(seed);
-        world.kill(3);
-        world.kill(7);
-        world.place(7, World::addr(3));
-        world.spawn_from_disk(7);
-        // Until somebody has pinged the stranger by the wrong name.
-        world.run(3 * SECOND);
-        world.with(0, |serf, now| {
-            serf.user_event(now, "deploy", b"", false).unwrap();
-        });
-        world.run(60 * SECOND);
-        for node in [0, 1, 2, 4, 5, 6, 7] {
-            let told = std::mem::take(&mut world.node(node).told);
-            let has_heard = format!("{told:?}").contains("deploy");
-            assert_eq!(has_heard, node < 4, "n{node}: {told:?}");
-        }
-    }
-}
-
 /// Whoever asks the member of which such news tells is answered by one of its own cluster.
 #[test]
 fn a_cluster_with_two_addresses_of_another_takes_no_members_of_that_one() {

@@ -16,6 +16,7 @@ mod delivery;
 mod disk;
 mod history;
 mod keyrings;
+mod membership;
 mod merges;
 mod network;
 mod outcomes;

@@ -346,7 +346,7 @@ No report from n2. Serf agents do not record failure causes, and responses can b
             let relays = relays.each_ref().map(String::as_str);
             liar.remarks.extend(account(&name, &relays).remarks);
         }
-        let payload = rmp_serde::to_vec(&liar).unwrap();
+        let payload = [vec![1], rmp_serde::to_vec(&liar).unwrap()].concat();
         let told = Account::decode("n1".to_owned(), &payload).unwrap();
         let invented = Account::decode(long(0), &payload).unwrap();
         let members = [Member::alive("n1", IpAddr::V4(Ipv4Addr::LOCALHOST), 7946)];

@@ -1,18 +1,16 @@
-//! Push/pulls: two nodes exchange and merge their full state over a stream. This part decides when, and with which node.
+//! Serves the push/pulls that other nodes start, and encodes this node's state.
 //!
-//! [`merging`](crate::gossip::anti_entropy::merge) goes through the states that come. Source: hashicorp/memberlist, `net.go` and `state.go`
-//! (`pushPull`, `pushPullNode`).
+//! A request is answered with this node's state, and then [merged](super::merge). Encoding is proportional to the cluster size, so
+//! there is at most one per event loop iteration, shared by all waiting requests. Source: hashicorp/memberlist, `net.go`
+//! (`handleConn`, `sendLocalState`).
 
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use log::debug;
 use rand::seq::IndexedRandom;
 
 use crate::gossip::action::{Action, Exchange, Purpose};
-use crate::gossip::anti_entropy::flood::Flood;
-use crate::gossip::anti_entropy::joiners::Joiners;
 use crate::gossip::anti_entropy::merge::{Merges, PUSH_PULLS_MAX};
 use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::NodeState;
@@ -22,27 +20,22 @@ use crate::gossip::diagnostics::refusals::Reason;
 use crate::gossip::event::GossipEvent;
 use crate::gossip::membership::state::Members;
 use crate::gossip::membership::table::Node;
-use crate::gossip::timing::Timer;
 use crate::model::{NodeName, StreamId};
 
-/// States larger than this, in bytes, are read, answered and merged in separate turns.
+/// States larger than this, in bytes, are read, answered and merged in separate event loop iterations.
 const LARGE_STATE_BYTES: usize = 64 * 1024;
-/// If one of so many nodes is new, states are compared early.
-const MUCH_NEWS: usize = 8;
-/// When much is new, states are compared after this time, or up to twice as long.
-const COMPARED_AFTER: Duration = Duration::from_millis(500);
-/// Time for each pair of known nodes to the next comparison: four seconds among a thousand. All nodes compare, each the whole
-/// list, and if they share a machine, nodes that join wait meanwhile.
-const COMPARED_PER_PAIR: Duration = Duration::from_micros(4);
-/// Largest list of nodes in which this one is looked for, in bytes: that of some 10,000. It takes up to a millisecond or two.
+/// Iterations that must begin after a large state was encoded, before the next one is. One of them is then free for clients, so no
+/// client waits for more than one encoding.
+const LARGE_STATE_COOLDOWN: u8 = 3;
+/// Largest node list that is searched for this node's name, in bytes: about 10,000 nodes, or two milliseconds.
 const LISTED_BYTES_MAX: usize = 1024 * 1024;
 /// Waiting requests are answered with the same encoded state up to this total, in bytes before compression.
 pub(crate) const SHARED_BYTES_MAX: usize = 1024 * 1024;
 
 /// A new node tries so often to ask members that answer its pings.
 const UNASKED_MAX: u8 = 5;
-/// How many nodes of a state are searched for its sender.
-const SEARCHED_NODES: usize = 100;
+/// How much of a state is searched for its sender, in bytes: about 100 nodes.
+const SEARCHED_BYTES: usize = 16 * 1024;
 
 /// A push/pull that another node has begun, and that is not answered yet.
 struct Request {
@@ -78,168 +71,37 @@ pub(crate) struct PushPulls {
     /// Those for which this node's state was not asked for yet. The latest is answered first: when there are too many, the others
     /// have given up before their turn.
     waiting: VecDeque<StreamId>,
-    /// Whether a state was asked for in this turn. It can be large, so all that wait get the same one.
-    asked: bool,
-    armed: bool,
-    /// The next node that answers a probe is the partner of a push/pull.
-    due: bool,
-    /// No node has answered lately, so this node may have missed events. Then the partner is the first node that is heard.
-    cut_off: bool,
-    /// Number of nodes that have joined or returned since the last one.
-    news: usize,
-    /// When a push/pull is due although the interval is not over, because much has changed.
-    compare_at: Option<Instant>,
-    flood: Flood,
-    joiners: Joiners,
+    /// Number of iterations that must begin before the next state is encoded for a request.
+    cooldown: u8,
 }
 
-/// When this node begins one, and with which node.
+/// First contact.
 impl PushPulls {
-    /// Whether so many nodes join that all compare their states every few seconds.
-    pub(crate) const fn is_catching_up(&self) -> bool {
-        self.flood.goes_on()
-    }
-
-    /// When states are to be compared early, or others have waited long enough for an answer.
-    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        let asking = match self.first_contact {
+    /// When waiting requests are answered even though no member has sent its state.
+    pub(crate) const fn poll_timeout(&self) -> Option<Instant> {
+        match self.first_contact {
             FirstContact::Asking(until) => Some(until),
             _ => None,
-        };
-        let times = [self.compare_at, asking, self.joiners.poll_timeout()];
-        times.into_iter().flatten().min()
+        }
     }
 
-    /// Makes a push/pull due after much news, tells those that have joined by this node of each other, and ends the first contact if it
-    /// takes too long.
-    pub(crate) fn handle_timeout(&mut self, cx: &mut Context, members: &Members) {
-        let now = cx.now;
-        self.due |= self.compare_at.take_if(|at| *at <= now).is_some();
-        while let Some((name, at)) = self.joiners.next(now) {
-            if members.at(&name, at).is_some() && members.living(&name).is_some() {
-                cx.open(at, Purpose::Exchange(Exchange::Periodic(name)));
-            } else {
-                self.joiners.handle_compared(now, &name);
-            }
-        }
-        if matches!(self.first_contact, FirstContact::Asking(until) if until <= now) {
+    /// Ends the first contact if it takes too long.
+    pub(crate) fn handle_timeout(&mut self, now: Instant) {
+        if self.poll_timeout().is_some_and(|until| until <= now) {
             self.handle_first_contact();
         }
     }
 
-    /// Handles that a node has joined or returned: schedules the periodic push/pulls, and an early one if much of the list of
-    /// nodes is new. Where many start together or a split heals, gossip misses some of them.
-    pub(crate) fn handle_news(&mut self, cx: &mut Context, members: &Members) {
-        if !std::mem::replace(&mut self.armed, true) {
-            let at = cx.now + cx.stagger(cx.timing.push_pull_interval);
-            cx.timers.insert(at, Timer::PushPull);
-        }
-        self.news += 1;
-        let nodes = members.nodes.len();
-        let is_flood = self.flood.handle_news(cx.now, nodes);
-        if is_flood || self.news * MUCH_NEWS >= nodes {
-            self.plan_comparison(cx, members);
-        }
-    }
-
-    /// Handles that the comparison with the node of this name has ended or failed.
-    pub(crate) fn handle_compared(&mut self, cx: &mut Context, members: &Members, name: &NodeName) {
-        self.joiners.handle_compared(cx.now, name);
-        self.continue_flood(cx, members);
-    }
-
-    /// Plans the next comparison of a flood, as one has ended.
-    fn continue_flood(&mut self, cx: &mut Context, members: &Members) {
-        if self.flood.goes_on() {
-            self.flood.handle_compared(self.news > 0);
-            self.plan_comparison(cx, members);
-        }
-    }
-
-    /// Handles that a push/pull has brought another node's state, which is merged now. `joins`: that one knew only itself.
-    pub(crate) fn handle_merged(
-        &mut self,
-        cx: &mut Context,
-        members: &Members,
-        exchange: &Exchange,
-        joins: bool,
-    ) {
+    /// Handles a state that has been merged completely.
+    pub(crate) const fn handle_merged(&mut self, exchange: &Exchange) {
         if !matches!(exchange, Exchange::Answer(_)) {
             self.is_told = true;
             self.handle_first_contact();
         }
-        match exchange {
-            Exchange::Periodic(name) => self.handle_compared(cx, members, name),
-            Exchange::Join(_) => {
-                self.flood.handle_joined(members.nodes.len());
-                self.news = 0;
-            }
-            // While many come, it counts for both, so this node's own one can wait.
-            Exchange::Answer(_) if !joins && self.flood.goes_on() => {
-                self.compare_at = None;
-                self.continue_flood(cx, members);
-                self.news = 0;
-            }
-            Exchange::First { .. } | Exchange::Peek(_) | Exchange::Answer(_) => {}
-        }
-    }
-
-    /// Schedules an early push/pull.
-    pub(crate) fn plan_comparison(&mut self, cx: &mut Context, members: &Members) {
-        if self.compare_at.is_none() {
-            let nodes = u32::try_from(members.nodes.len()).unwrap_or(u32::MAX);
-            let soon = COMPARED_PER_PAIR.saturating_mul(nodes.saturating_mul(nodes));
-            // On a busy machine, comparisons would keep joining nodes from being answered.
-            let soon = cx.awareness.scale(soon.max(COMPARED_AFTER));
-            let soon = soon.min(cx.timing.push_pull_interval);
-            self.compare_at = Some(cx.now + soon + cx.stagger(soon));
-        }
-    }
-
-    /// Has the periodic push/pull begin with the next node that answers a probe. Another node may have the address of one
-    /// that does not, and would be told of this cluster.
-    pub(crate) fn handle_due(&mut self, cx: &mut Context, members: &Members) {
-        self.armed = !members.left && members.peers_active > 0;
-        if self.armed {
-            let interval = cx.timing.push_pull_interval(members.nodes.len());
-            cx.timers.insert(cx.now + interval, Timer::PushPull);
-            self.compare_soon();
-        }
-    }
-
-    /// Has a push/pull begin with the next node that answers a probe.
-    pub(crate) const fn compare_soon(&mut self) {
-        self.due = true;
-    }
-
-    /// Handles that neither a member nor the nodes that were to ask it have answered.
-    pub(crate) const fn handle_silence(&mut self) {
-        (self.due, self.cut_off) = (true, true);
-    }
-
-    /// Handles that this node has stood still. A ping may be from long ago, so only the answer to a new probe begins a push/pull.
-    pub(crate) const fn handle_pause(&mut self) {
-        self.cut_off = false;
-    }
-
-    /// Handles another sign of life of a member than an answer to a probe.
-    pub(crate) fn handle_sign(&mut self, cx: &mut Context, name: &str, at: SocketAddr) {
-        if self.cut_off {
-            self.handle_answer(cx, name.into(), at);
-        }
-    }
-
-    /// Begins a push/pull with a node that has answered a probe, if one is due.
-    pub(crate) fn handle_answer(&mut self, cx: &mut Context, name: NodeName, to: SocketAddr) {
-        if std::mem::replace(&mut self.due, false) || self.needs_proof(cx) {
-            (self.news, self.cut_off) = (0, false);
-            debug!("memberlist: Initiating push/pull sync with: {name} {to}");
-            cx.open(to, Purpose::Exchange(Exchange::Periodic(name)));
-        }
     }
 }
 
-/// Those that others begin.
+/// Requests.
 impl PushPulls {
     /// Whether there is something to answer or to merge now.
     pub(crate) fn has_work(&self) -> bool {
@@ -281,18 +143,25 @@ impl PushPulls {
         self.states_sent <= 1
     }
 
-    /// Begins a turn: another state may be asked for.
+    /// Begins an event loop iteration.
     pub(crate) const fn begin_turn(&mut self) {
-        self.asked = false;
+        self.cooldown = self.cooldown.saturating_sub(1);
     }
 
-    /// Asks for this node's state, for the latest push/pull that waits, unless there was another one in this turn.
+    /// Records that this node has encoded a state of this size in bytes.
+    pub(crate) const fn handle_encoded(&mut self, bytes: usize) {
+        if bytes > LARGE_STATE_BYTES {
+            self.cooldown = LARGE_STATE_COOLDOWN;
+        }
+    }
+
+    /// Requests the delegate's state for the latest waiting push/pull, once the cooldown is over.
     pub(crate) fn ask_next(&mut self, cx: &mut Context) {
-        if !self.asked
+        if self.cooldown == 0
             && !self.is_asking()
             && let Some(id) = self.waiting.pop_back()
         {
-            self.asked = true;
+            self.cooldown = 1;
             cx.emit(GossipEvent::LocalStateRequested(id));
         }
     }
@@ -306,8 +175,8 @@ impl PushPulls {
         state: PushPull,
         written: usize,
     ) {
-        // Anyone may join or peek (send an empty push/pull). Other short requests must list this node, or they were meant for this
-        // address's previous owner.
+        // Anyone may join, or pull with an empty request. Any other request must list this node, or it was meant for the previous
+        // owner of this address.
         let asks_anybody = state.is_join() || state.nodes_left() == 0;
         if !asks_anybody && state.node_bytes() <= LISTED_BYTES_MAX && !state.lists(&members.name) {
             let error = "it looks for another node, which had this address before";
@@ -333,13 +202,6 @@ impl PushPulls {
             let joins = state.is_join();
             self.first_contact = FirstContact::Asking(cx.now + 2 * cx.timing.probe_timeout);
             cx.open(to, Purpose::Exchange(Exchange::First { joins, name }));
-        }
-        if state.is_join()
-            && state.nodes_left() == 1
-            && let Some(Ok(joiner)) = state.nodes().next()
-            && let Some(at) = joiner.socket_addr()
-        {
-            self.joiners.add(cx.now, ((&*joiner.node).into(), at), from);
         }
         let large = state.held() > LARGE_STATE_BYTES;
         self.requests.insert(id, Request { from, state });
@@ -382,7 +244,7 @@ fn member_to_ask(
     from: SocketAddr,
 ) -> Option<(NodeName, SocketAddr)> {
     let mut others = Vec::new();
-    for node in state.nodes().take(SEARCHED_NODES) {
+    for node in state.nodes_within(SEARCHED_BYTES) {
         let claim = node.ok();
         let living = claim.filter(|claim| claim.state == NodeState::Alive);
         let place = living.and_then(|claim| Some(((*claim.node).into(), claim.socket_addr()?)));

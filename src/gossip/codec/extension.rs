@@ -29,6 +29,14 @@ pub enum RecordType {
     // Membership.
     /// In an ack: a summary of the responder's membership table.
     MembershipDigest = 1,
+    /// In a suspect message: how the suspecting node's TCP ping ended.
+    TcpOutcome = 2,
+    /// In a join intent: the node is joining now, rather than refuting a leave.
+    Joining = 3,
+    /// In the response to a key query: whether the responder saves its keyring to a file.
+    KeyringPersisted = 4,
+    /// In the payload of a `_serf_ping` query: a request for diagnostics, with a part of the member's name.
+    Diagnose = 5,
     // Event delivery.
     /// In an event: its origin and sequence number.
     EventId = 16,
@@ -146,6 +154,16 @@ pub fn push_record(records: &mut Vec<u8>, kind: impl Into<u8>, value: &[u8]) {
         records.extend_from_slice(&[kind.into(), length]);
         records.extend_from_slice(value);
     }
+}
+
+/// The test vector of this name in `docs/protocol.md`: the last cell of its table row.
+#[cfg(test)]
+pub(crate) fn test_vector(name: &str) -> Vec<u8> {
+    let mut lines = include_str!("../../../docs/protocol.md").lines();
+    let row = lines.find(|line| line.starts_with(&format!("| `{name}` |")));
+    let hex = row.unwrap().rsplit('`').nth(1).unwrap();
+    let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
+    (0..hex.len()).step_by(2).map(byte).collect()
 }
 
 #[cfg(test)]

@@ -535,11 +535,18 @@ impl PushPull {
     }
 
     /// All remaining nodes, without taking them.
+    #[cfg(any(test, feature = "internals"))]
     pub fn nodes(&self) -> impl Iterator<Item = Result<Claim<'_>, WireError>> {
+        self.nodes_within(usize::MAX)
+    }
+
+    /// The remaining nodes that end within the next `bytes` bytes, without taking them.
+    pub fn nodes_within(&self, bytes: usize) -> impl Iterator<Item = Result<Claim<'_>, WireError>> {
         let mut at = self.nodes_at;
+        let end = self.user_at.min(at.saturating_add(bytes));
         (0..self.nodes_left).map_while(move |_| {
             let node;
-            (node, at) = node_at(&self.bytes, at..self.user_at)?;
+            (node, at) = node_at(&self.bytes, at..end)?;
             Some(node)
         })
     }

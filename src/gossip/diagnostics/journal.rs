@@ -58,18 +58,27 @@ pub enum Tcp {
 }
 
 impl Tcp {
-    /// The letter for messages; `None` without an attempt.
-    pub(crate) const fn letter(self) -> Option<&'static str> {
-        Some(match self {
-            Self::Untried => return None,
-            Self::Answered => "a",
-            Self::Refused => "r",
-            Self::NoConnection => "c",
-            Self::Mute => "m",
-            Self::Closed => "e",
-            Self::OtherKey => "k",
-            Self::Refuses => "x",
-        })
+    /// The codes in extension records.
+    const CODES: [(Self, u8); 7] = [
+        (Self::Answered, b'a'),
+        (Self::Refused, b'r'),
+        (Self::NoConnection, b'c'),
+        (Self::Mute, b'm'),
+        (Self::Closed, b'e'),
+        (Self::OtherKey, b'k'),
+        (Self::Refuses, b'x'),
+    ];
+
+    /// The code in extension records; `None` without an attempt.
+    pub(crate) fn code(self) -> Option<u8> {
+        let mut codes = Self::CODES.into_iter();
+        codes.find_map(|(outcome, code)| (outcome == self).then_some(code))
+    }
+
+    /// The outcome with this code; [`Untried`](Self::Untried) if the code is unknown.
+    pub(crate) fn from_code(code: u8) -> Self {
+        let found = Self::CODES.into_iter().find(|(_, known)| *known == code);
+        found.map_or(Self::Untried, |(outcome, _)| outcome)
     }
 }
 

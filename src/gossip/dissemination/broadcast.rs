@@ -42,7 +42,7 @@ impl Queue {
     pub(super) const COUNT: usize = 4;
 
     /// Whether messages of this kind matter only to the nodes that were members at the time.
-    pub(super) const fn is_transient(self) -> bool {
+    pub(crate) const fn is_transient(self) -> bool {
         matches!(self, Self::Queries | Self::Events)
     }
 }

@@ -3,4 +3,5 @@
 pub(crate) mod local_health;
 pub(crate) mod paths;
 pub(crate) mod probe;
+pub(crate) mod responder;
 pub(crate) mod suspicion;

@@ -1,19 +1,20 @@
-//! SWIM's failure detector with Lifeguard's additions: probes, one at a time, and pings on behalf of others.
+//! SWIM's failure detector with Lifeguard's additions. One probe runs at a time.
 //!
-//! If a member does not ack a ping in time, a few other members are asked to ping it (indirect probes), and this node
-//! pings it over TCP. If there is no ack by the end of the interval, the member is suspected. The other members send a
-//! nack if they get no ack either; missing nacks mean that the problem is at this node. Source: hashicorp/memberlist,
-//! `state.go` (`probeNode`).
+//! If a member does not ack a ping in time, a few other members are asked to ping it (indirect probes), and this node pings it over
+//! TCP. If there is no ack by the end of the interval, the member is suspected. A helper sends a nack if it gets no ack either, so
+//! missing nacks mean that the problem is at this node. Source: hashicorp/memberlist, `state.go` (`probeNode`).
+//!
+//! A probe that draws no response from anyone also shows that this node is *isolated*, until the next response arrives.
 
 use std::borrow::Cow;
-use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use log::{debug, info, warn};
 
 use crate::gossip::action::{Action, Purpose};
-use crate::gossip::codec::extension::Extensions;
+use crate::gossip::anti_entropy::digest::Digest;
+use crate::gossip::challenge::{Challenge, Goal, Schedule};
 use crate::gossip::codec::message::{Ack, Message, NodeState, Ping};
 use crate::gossip::context::Context;
 use crate::gossip::diagnostics::journal::{Answer, HardProbe, Note, Tcp};
@@ -25,133 +26,128 @@ use crate::gossip::timing::Timer;
 use crate::model::{Histogram, NodeName, StreamId};
 use crate::util::timer_wheel::TimerKey;
 
-/// Pings of a packet are answered until the answers have so many bytes for each of the packet's. The first one always is.
-const ANSWERS_PER_BYTE: usize = 2;
 /// First memberlist protocol version that answers pings over TCP.
 const TCP_PING_PROTOCOL_MIN: u8 = 3;
 /// First memberlist protocol version that sends nacks.
 const NACK_PROTOCOL_MIN: u8 = 4;
-/// Number of further nodes that are checked after a failed probe of one that never answered. Each that is silent is followed by
-/// another one.
-const DOUBTS_PER_PROBE: usize = 2;
-/// Most pings on behalf of other nodes that can wait for an ack at once.
-const RELAYS_MAX: usize = 1024;
+/// Number of unverified members that are [swept](crate::gossip::membership::validation::Validator::sweep) after a failed probe of an
+/// unverified member.
+const SWEEP_PER_PROBE: usize = 2;
 
-/// The current probe, with the member as it was known when the probe began.
+/// A probe, with the member as it was known when the probe began.
 struct Probe {
     name: NodeName,
     addr: SocketAddr,
     incarnation: u32,
     protocol_max: u8,
-    sequence: u32,
+    /// The sequence number of all pings of this probe.
+    nonce: u32,
     sent: Instant,
     /// Size of the packet with the ping, in bytes; 0 if it could not be sent.
     packet_bytes: u32,
-    /// The first ends the wait for a direct ack, the second ends the probe.
+    /// The first timer starts the fallback, and the second ends the probe.
     timers: [TimerKey; 2],
-    help: Option<Help>,
+    fallback: Option<Fallback>,
 }
 
-/// Indirect probes and the TCP ping.
-struct Help {
+/// The indirect probes and the TCP ping.
+struct Fallback {
     nacks_expected: u32,
     nacks: u32,
     /// The members that were asked for an indirect probe.
     relays: Vec<Box<str>>,
-    /// The TCP ping, and how far it has come.
+    /// The stream of the TCP ping.
     stream: Option<StreamId>,
     tcp: Tcp,
 }
 
 impl Probe {
-    /// What is remembered of a probe that needed help.
+    /// Records the result in the journal if the probe needed the fallback.
     fn note(&self, cx: &mut Context, members: &Members, answer: Answer) {
-        if let Some(help) = &self.help {
+        if let Some(fallback) = &self.fallback {
             let probe = HardProbe {
                 answer,
-                tcp: help.tcp,
-                relays: help.relays.clone(),
+                tcp: fallback.tcp,
+                relays: fallback.relays.clone(),
                 packet_bytes: self.packet_bytes,
             };
             cx.note(members, &self.name, Note::Probed(Box::new(probe)));
         }
     }
+
+    /// The name of this probe's relay at an address.
+    fn relay_at(&self, members: &Members, addr: SocketAddr) -> Option<NodeName> {
+        let mut relays = self.fallback.iter().flat_map(|fallback| &fallback.relays);
+        let id = relays.find_map(|name| members.at(name, addr))?;
+        Some(members.get(id)?.info.name.clone())
+    }
 }
 
-/// A ping on behalf of another node (an indirect probe).
-#[derive(Debug)]
-struct Relay {
-    /// The member that is pinged, if it is one.
-    target: Option<NodeId>,
-    /// The sequence number that the other node used.
-    sequence: u32,
-    to: SocketAddr,
-    /// Whether the other node expects a nack if there is no ack.
-    nack: bool,
-    timer: TimerKey,
+/// A period in which no node has responded to this node.
+#[derive(Clone, Copy)]
+struct Silence {
+    /// When the first unanswered probe was sent.
+    since: Instant,
+    /// When that probe ended.
+    noticed: Instant,
 }
 
-/// The pings of this node, for itself and for others, and its answers.
+/// The probes of this node.
 #[derive(Default)]
 pub(crate) struct Probes {
     probe: Option<Probe>,
-    /// The last one without an answer.
-    unanswered: Option<Probe>,
-    /// Since when nobody answers this node, and when the first probe ended that showed it.
-    silent_since: Option<(Instant, Instant)>,
+    /// The last failed probe, whose ack may still arrive late.
+    failed: Option<Probe>,
+    silence: Option<Silence>,
+    /// When the last isolation ended.
+    reconnected: Option<Instant>,
     /// When a ping last arrived.
     last_ping: Option<Instant>,
-    /// Whether the next probe is scheduled.
+    /// Whether [`Timer::Probe`] is running.
     armed: bool,
-    /// The next probe became due during the current one.
+    /// Whether the next probe became due during the current one.
     missed: bool,
-    relays: HashMap<u32, Relay>,
-    sequence: u32,
-    ack_payload: Vec<u8>,
-    /// The delegate's extension records for acks to serfling members.
-    ack_records: Vec<u8>,
-    /// How many bytes the current packet may still cause, as anybody can name any address in its pings.
-    room: usize,
     round_trips: Histogram,
 }
 
+/// Isolation.
+impl Probes {
+    /// If this node is isolated: since when, and whether pings have arrived since then.
+    pub(crate) fn isolation(&self, now: Instant, grace: Duration) -> Option<(Instant, bool)> {
+        // The nacks for the last probe may still be in flight.
+        let silence = self.silence.filter(|it| now >= it.noticed + grace)?;
+        let is_pinged = self.last_ping.is_some_and(|ping| ping > silence.since);
+        Some((silence.since, is_pinged))
+    }
+
+    /// Whether this node was isolated at any time from `since` until now.
+    pub(crate) fn was_isolated_since(&self, cx: &Context, since: Instant) -> bool {
+        self.isolation(cx.now, cx.timing.probe_timeout).is_some()
+            || self.reconnected.is_some_and(|at| at >= since)
+    }
+
+    /// Handles any response to a message of this node, which ends an isolation.
+    pub(crate) fn handle_contact(&mut self, cx: &Context) {
+        if self.isolation(cx.now, cx.timing.probe_timeout).is_some() {
+            self.reconnected = Some(cx.now);
+        }
+        self.silence = None;
+    }
+
+    /// Records that a ping has arrived. That does not end an isolation, because this node may be able to receive but not to send.
+    pub(crate) const fn handle_ping(&mut self, cx: &Context) {
+        self.last_ping = Some(cx.now);
+    }
+}
+
+/// Probing.
 impl Probes {
     /// Round trips of probes that were answered directly.
     pub(crate) const fn round_trips(&self) -> &Histogram {
         &self.round_trips
     }
 
-    /// Since when nobody answers this node, neither the members that it probes nor those that are to help, and whether pings arrive.
-    pub(crate) fn silence(&self, now: Instant, patience: Duration) -> Option<(Instant, bool)> {
-        let (since, ended) = self.silent_since?;
-        // The helpers of the last probe may have had little time.
-        if now < ended + patience {
-            return None;
-        }
-        Some((since, self.last_ping.is_some_and(|ping| ping > since)))
-    }
-
-    /// Number of pings on behalf of others that have no ack yet.
-    pub(crate) fn relays(&self) -> usize {
-        self.relays.len()
-    }
-
-    /// Sets the payload of this node's acks.
-    pub(crate) fn set_ack_payload(&mut self, payload: Vec<u8>) {
-        self.ack_payload = payload;
-    }
-
-    /// Sets the delegate's extension records for acks to serfling members.
-    pub(crate) fn set_ack_records(&mut self, records: &[u8]) {
-        records.clone_into(&mut self.ack_records);
-    }
-
-    fn next_sequence(&mut self) -> u32 {
-        self.sequence = self.sequence.wrapping_add(1);
-        self.sequence
-    }
-
-    /// Schedules probes, because there is another node.
+    /// Starts the probe timer, with a random phase, if it is not running.
     pub(crate) fn arm(&mut self, cx: &mut Context) {
         if !std::mem::replace(&mut self.armed, true) {
             let at = cx.now + cx.stagger(cx.timing.probe_interval);
@@ -159,13 +155,13 @@ impl Probes {
         }
     }
 
-    /// Begins no probes, for tests of other parts.
+    /// Prevents probes, for tests of other components.
     #[cfg(test)]
     pub(crate) fn stop(&mut self) {
         self.armed = true;
     }
 
-    /// Begins the next probe. If the current one has not ended, the next one begins right after it.
+    /// Starts the next probe, or defers it until the current one has ended.
     pub(crate) fn handle_due(&mut self, cx: &mut Context, members: &mut Members) {
         self.armed = !members.left && members.peers_active > 0;
         if self.armed {
@@ -185,30 +181,38 @@ impl Probes {
         let Some((id, node)) = next.and_then(|id| Some((id, members.get(id)?))) else {
             return;
         };
-        let sequence = self.next_sequence();
-        let ping = members.ping(sequence, &node.info.name);
+        let (name, addr) = (node.info.name.clone(), node.info.socket_addr());
+        let duration = cx.awareness.scale(cx.timing.probe_interval);
+        let challenge = Challenge {
+            goal: Goal::Probe,
+            name: name.clone(),
+            addr,
+        };
+        // The challenge outlives the probe, so that the journal can tell a late ack from none.
+        let until = cx.now + 2 * duration;
+        let Some(nonce) = cx.challenge(challenge, Schedule::Once { until }) else {
+            return;
+        };
         cx.counters.probes += 1;
+        cx.send(addr, Some(id), members.ping(nonce, &name));
         let timeout = cx.now + cx.timing.probe_timeout;
-        let end = cx.now + cx.awareness.scale(cx.timing.probe_interval);
-        let probe = Probe {
-            name: node.info.name.clone(),
-            addr: node.info.socket_addr(),
+        self.probe = Some(Probe {
+            name,
+            addr,
             incarnation: node.incarnation,
             protocol_max: node.info.protocol.max,
-            sequence,
+            nonce,
             sent: cx.now,
             packet_bytes: 0,
             timers: [
-                cx.timers.insert(timeout, Timer::ProbeTimeout(sequence)),
-                cx.timers.insert(end, Timer::ProbeEnd(sequence)),
+                cx.timers.insert(timeout, Timer::ProbeTimeout(nonce)),
+                cx.timers.insert(cx.now + duration, Timer::ProbeEnd(nonce)),
             ],
-            help: None,
-        };
-        cx.send(probe.addr, Some(id), ping);
-        self.probe = Some(probe);
+            fallback: None,
+        });
     }
 
-    /// Notes the size of the packet with a message to this address, if it was the ping.
+    /// Records the size of a packet that was sent to this address, if it carried the ping.
     pub(crate) fn handle_sent(&mut self, to: SocketAddr, packet_bytes: u64) {
         let probe = self.probe.as_mut();
         if let Some(probe) = probe.filter(|probe| probe.addr == to && probe.packet_bytes == 0) {
@@ -216,172 +220,53 @@ impl Probes {
         }
     }
 
-    /// Takes the current probe, if it has this sequence number.
-    fn take(&mut self, cx: &mut Context, sequence: Option<u32>) -> Option<Probe> {
-        let is_it = |probe: &mut Probe| sequence.is_none_or(|sequence| probe.sequence == sequence);
-        let probe = self.probe.take_if(is_it)?;
+    /// Ends the current probe and returns it, if it has this nonce or `nonce` is `None`.
+    fn take(&mut self, cx: &mut Context, nonce: Option<u32>) -> Option<Probe> {
+        let matches = |probe: &mut Probe| nonce.is_none_or(|nonce| probe.nonce == nonce);
+        let probe = self.probe.take_if(matches)?;
         for timer in probe.timers {
             cx.timers.cancel(timer);
         }
-        if let Some(stream) = probe.help.as_ref().and_then(|help| help.stream) {
+        if let Some(stream) = probe.fallback.as_ref().and_then(|it| it.stream) {
             cx.act(Action::Abandon(stream));
         }
         Some(probe)
     }
 
-    /// Cancels the current probe, without a verdict.
+    /// Cancels the current probe without a verdict.
     pub(crate) fn cancel(&mut self, cx: &mut Context) {
         if self.take(cx, None).is_some() {
             cx.counters.probes_given_up += 1;
         }
     }
 
-    /// Handles that this node has stood still: no ack that is awaited shows any more who has an address.
-    pub(crate) fn handle_pause(&mut self, cx: &mut Context) {
-        self.cancel(cx);
-        for relay in self.relays.values_mut() {
-            relay.target = None;
-        }
-    }
-
-    /// Answers the ping with this number of a node, which may be a member.
-    pub(crate) fn handle_ping(
-        &mut self,
-        cx: &mut Context,
-        (to, member): (SocketAddr, Option<NodeId>),
-        ping: &Ping<'_>,
-    ) {
-        self.last_ping = Some(cx.now);
-        if self.room == 0 {
-            return;
-        }
-        // Only members get the delegate's data, and only serfling nodes get the key `X`.
-        let mut ack = Ack::new(ping.seq, member.map_or(&[], |_| &self.ack_payload));
-        if ping.extensions.is_present() {
-            ack.extensions = Extensions::new(member.map_or(&[], |_| &self.ack_records));
-        }
-        let ack = Message::Ack(ack).to_bytes();
-        let before = cx.counters.bytes_out;
-        cx.send(to, member, ack);
-        self.note_answered(cx, before, member);
-    }
-
-    /// Notes what was sent because of a ping. To a member, the rest of the packet is filled with news.
-    fn note_answered(&mut self, cx: &Context, before: u64, member: Option<NodeId>) {
-        let sent = match member {
-            Some(_) => cx.envelope.config.packet_bytes,
-            None => usize::try_from(cx.counters.bytes_out - before).unwrap_or(usize::MAX),
-        };
-        self.room = self.room.saturating_sub(sent);
-    }
-
-    /// Begins to handle another packet, of this size in bytes.
-    pub(crate) const fn begin_packet(&mut self, length: usize) {
-        self.room = ANSWERS_PER_BYTE * length;
-    }
-
-    /// Pings a node on behalf of another one.
-    pub(crate) fn handle_indirect_ping(
-        &mut self,
-        cx: &mut Context,
-        members: &Members,
-        from: SocketAddr,
-        ping: &Ping<'_>,
-    ) {
-        let Some(target) = ping.target else {
-            cx.counters.malformed += 1;
-            return;
-        };
-        if self.room == 0 {
-            return;
-        }
-        if self.relays.len() >= RELAYS_MAX {
-            debug!("memberlist: Too many indirect pings at once, from={from}");
-            return;
-        }
-        let port = match ping.port {
-            0 => members.default_port,
-            port => port,
-        };
-        let sequence = self.next_sequence();
-        let until = cx.now + cx.timing.probe_timeout;
-        let to = SocketAddr::new(target.to_canonical(), port);
-        let member = members.at(&ping.node, to);
-        // Another cluster may take this node for the previous owner of its address. A lone target would join the relay.
-        if member.is_none() && members.named(&ping.source_node).is_none() {
-            return;
-        }
-        let relay = Relay {
-            target: member,
-            sequence: ping.seq,
-            to: ping.answer_to(from),
-            nack: ping.nack,
-            timer: cx.timers.insert(until, Timer::Relay(sequence)),
-        };
-        self.relays.insert(sequence, relay);
-        let message = members.ping(sequence, &ping.node);
-        let before = cx.counters.bytes_out;
-        cx.send(to, member, message);
-        self.note_answered(cx, before, member);
-    }
-
-    /// Handles an ack from this address, which may belong to a ping on behalf of another node. Returns whether it belongs to a ping of
-    /// this part.
+    /// Handles the ack of a probe, which came from the address `from`.
     pub(crate) fn handle_ack(
         &mut self,
         cx: &mut Context,
         members: &mut Members,
         from: SocketAddr,
         ack: &Ack<'_>,
-    ) -> bool {
-        self.silent_since = None;
-        if let Some(probe) = self.take(cx, Some(ack.seq)) {
-            self.handle_answer(cx, members, from, ack, probe);
-            return true;
-        }
-        if let Some(relay) = self.relays.remove(&ack.seq) {
-            cx.timers.cancel(relay.timer);
-            if let Some(target) = relay.target {
-                cx.act(Action::NoteRelayed(target));
-            }
-            let answer = Message::Ack(Ack::new(relay.sequence, &[]));
-            cx.send_alone(relay.to, &answer.to_bytes());
-            return true;
-        }
-        // Perhaps the last one without an answer was only too short.
-        let is_it = |probe: &mut Probe| probe.sequence == ack.seq;
-        let late = self.unanswered.take_if(is_it);
-        if let Some(probe) = &late {
-            probe.note(cx, members, Answer::Late);
-        }
-        late.is_some()
-    }
-
-    /// Handles the ack of the node that is probed.
-    fn handle_answer(
-        &mut self,
-        cx: &mut Context,
-        members: &mut Members,
-        from: SocketAddr,
-        ack: &Ack<'_>,
-        probe: Probe,
     ) {
-        let round_trip = cx.now.saturating_duration_since(probe.sent);
-        // A relay writes its own ack, which says nothing about the target.
-        if probe.help.is_none() || from == probe.addr {
-            members.set_implementation(&probe.name, Implementation::of(ack.extensions));
-        }
-        let packets = if probe.help.is_some() {
+        let Some(probe) = self.take(cx, Some(ack.seq)) else {
+            if let Some(probe) = self.failed.take_if(|probe| probe.nonce == ack.seq) {
+                probe.note(cx, members, Answer::Late);
+            }
+            return;
+        };
+        cx.awareness.improve();
+        let is_direct = probe.fallback.is_none() || from == probe.addr;
+        if probe.fallback.is_some() {
             // The round trip of a late or relayed ack says nothing about the distance.
             cx.counters.probes_rescued += 1;
-            let (answer, packets) = if from == probe.addr {
-                (Answer::Late, Packets::Arrive)
+            let answer = if is_direct {
+                Answer::Late
             } else {
-                (Answer::Relayed, Packets::Detour)
+                Answer::Relayed
             };
             probe.note(cx, members, answer);
-            packets
         } else {
+            let round_trip = cx.now.saturating_duration_since(probe.sent);
             cx.counters.probe_acks += 1;
             cx.counters.probe_ack_micros += u64::try_from(round_trip.as_micros()).unwrap_or(0);
             self.round_trips.add(round_trip);
@@ -391,19 +276,22 @@ impl Probes {
                 payload: ack.payload.to_vec(),
                 records: ack.extensions.as_bytes().to_vec(),
             });
-            Packets::Arrive
-        };
-        cx.awareness.improve();
-        self.note_answer(cx, members, probe, packets);
+        }
+        let digest = Digest::read(ack.extensions);
+        if is_direct {
+            members.set_implementation(&probe.name, Implementation::of(ack.extensions));
+            cx.act(Action::Compare(probe.name.clone(), probe.addr, digest));
+            self.succeed(cx, members, probe, Packets::Arrive);
+        } else {
+            // The relay wrote this ack, so the digest is the relay's.
+            if let Some(relay) = digest.and_then(|_| probe.relay_at(members, from)) {
+                cx.act(Action::Compare(relay, from, digest));
+            }
+            self.succeed(cx, members, probe, Packets::Detour);
+        }
     }
 
-    fn note_answer(
-        &mut self,
-        cx: &mut Context,
-        members: &mut Members,
-        probe: Probe,
-        packets: Packets,
-    ) {
+    fn succeed(&mut self, cx: &mut Context, members: &mut Members, probe: Probe, packets: Packets) {
         cx.act(Action::NoteAnswer {
             name: probe.name,
             addr: probe.addr,
@@ -413,45 +301,37 @@ impl Probes {
         self.start_missed(cx, members);
     }
 
-    /// A probe that took longer than the interval is followed by the next one at once.
+    /// Starts the next probe immediately if the last one took longer than the interval.
     fn start_missed(&mut self, cx: &mut Context, members: &mut Members) {
         if std::mem::replace(&mut self.missed, false) && !members.left {
             self.start(cx, members);
         }
     }
 
-    fn help(&mut self, sequence: u32) -> Option<&mut Help> {
-        let probe = self.probe.as_mut();
-        let probe = probe.filter(|probe| probe.sequence == sequence)?;
-        probe.help.as_mut()
+    fn fallback(&mut self, nonce: u32) -> Option<&mut Fallback> {
+        let probe = self.probe.as_mut().filter(|probe| probe.nonce == nonce)?;
+        probe.fallback.as_mut()
     }
 
-    /// Counts a nack: an indirect probe has failed.
-    pub(crate) fn handle_nack(&mut self, sequence: u32) {
-        self.silent_since = None;
-        if let Some(help) = self.help(sequence) {
-            help.nacks = help.nacks_expected.min(help.nacks + 1);
+    /// Handles a nack: an indirect probe has failed.
+    pub(crate) fn handle_nack(&mut self, cx: &Context, nonce: u32) {
+        self.handle_contact(cx);
+        if let Some(fallback) = self.fallback(nonce) {
+            fallback.nacks = fallback.nacks_expected.min(fallback.nacks + 1);
         }
     }
 
-    /// Notes how far the TCP ping came. The probe goes on, because an ack by packet is a better result.
-    pub(crate) fn handle_tcp(&mut self, sequence: u32, tcp: Tcp) {
-        if !matches!(tcp, Tcp::Untried | Tcp::NoConnection) {
-            self.silent_since = None;
+    /// Records the progress of the TCP ping. The probe continues even after a TCP ack, because a UDP ack is a better result.
+    pub(crate) fn handle_tcp(&mut self, cx: &Context, nonce: u32, tcp: Tcp) {
+        if reached_host(tcp) {
+            self.handle_contact(cx);
         }
-        if let Some(help) = self.help(sequence) {
-            help.tcp = tcp;
+        if let Some(fallback) = self.fallback(nonce) {
+            fallback.tcp = tcp;
         }
     }
 
-    /// The node that is probed with this sequence number.
-    pub(crate) fn target(&self, sequence: u32) -> Option<&str> {
-        let probe = self.probe.as_ref();
-        let probe = probe.filter(|probe| probe.sequence == sequence)?;
-        Some(&probe.name)
-    }
-
-    /// Handles a packet that could not be sent. If it was a ping, the indirect probes start at once.
+    /// Handles a packet that could not be sent. If it was the ping, the fallback starts immediately.
     pub(crate) fn handle_unsent(
         &mut self,
         cx: &mut Context,
@@ -461,134 +341,113 @@ impl Probes {
     ) {
         if let Some(probe) = self.probe.as_mut().filter(|probe| probe.addr == to) {
             probe.packet_bytes = 0;
+            let nonce = probe.nonce;
+            self.handle_timeout(cx, members, paths, nonce);
         }
-        self.ask_for_help(cx, members, paths, |probe| probe.addr == to);
     }
 
-    /// Starts the indirect probes and the TCP ping, if it is this probe.
+    /// Starts the indirect probes and the TCP ping of the probe with this nonce.
     pub(crate) fn handle_timeout(
         &mut self,
         cx: &mut Context,
         members: &Members,
         paths: &Paths,
-        sequence: u32,
-    ) {
-        self.ask_for_help(cx, members, paths, |probe| probe.sequence == sequence);
-    }
-
-    fn ask_for_help(
-        &mut self,
-        cx: &mut Context,
-        members: &Members,
-        paths: &Paths,
-        is_it: impl Fn(&Probe) -> bool,
+        nonce: u32,
     ) {
         let probe = self.probe.as_mut();
-        let Some(probe) = probe.filter(|probe| probe.help.is_none() && is_it(probe)) else {
+        let Some(probe) = probe.filter(|it| it.fallback.is_none() && it.nonce == nonce) else {
             return;
         };
         debug!("memberlist: Failed ping: {} (timeout reached)", probe.name);
-        let target = (&probe.name, probe.addr);
-        let helpers = ping_through_others(cx, members, paths, target, probe.sequence);
+        let helpers = send_indirect_pings(cx, members, paths, (&probe.name, probe.addr), nonce);
         let nacks_expected = helpers.iter().filter(|helper| sends_nacks(helper)).count() as u32;
         let relays = helpers.iter().map(|helper| (&*helper.info.name).into());
-        let relays = relays.collect();
         let stream = (probe.protocol_max >= TCP_PING_PROTOCOL_MIN).then(|| {
-            let sequence = probe.sequence;
-            let ping = members.ping(sequence, &probe.name);
+            let (sequence, ping) = (nonce, members.ping(nonce, &probe.name));
             cx.open(probe.addr, Purpose::Ping { sequence, ping })
         });
-        probe.help = Some(Help {
+        probe.fallback = Some(Fallback {
             nacks_expected,
             nacks: 0,
-            relays,
+            relays: relays.collect(),
             tcp: stream.map_or(Tcp::Untried, |_| Tcp::NoConnection),
             stream,
         });
     }
 
-    /// Handles the end of the probe interval.
-    pub(crate) fn handle_end(&mut self, cx: &mut Context, members: &mut Members, sequence: u32) {
-        let Some(probe) = self.take(cx, Some(sequence)) else {
+    /// Ends the probe with this nonce, which has received no UDP ack.
+    pub(crate) fn handle_end(&mut self, cx: &mut Context, members: &mut Members, nonce: u32) {
+        let Some(probe) = self.take(cx, Some(nonce)) else {
             return;
         };
-        let Probe {
-            name, incarnation, ..
-        } = &probe;
-        let tcp = probe.help.as_ref().map(|help| help.tcp);
-        if tcp == Some(Tcp::Answered) {
+        let name = &probe.name;
+        let tcp = probe.fallback.as_ref().map_or(Tcp::Untried, |it| it.tcp);
+        if tcp == Tcp::Answered {
             cx.counters.probes_tcp += 1;
             probe.note(cx, members, Answer::Tcp);
             warn!(
                 "memberlist: Was able to connect to {name} over TCP but UDP probes failed, network may be misconfigured"
             );
             cx.awareness.improve();
-            return self.note_answer(cx, members, probe, Packets::Lost);
+            cx.act(Action::Compare(name.clone(), probe.addr, None));
+            return self.succeed(cx, members, probe, Packets::Lost);
         }
         // Each missing nack is a sign that the problem is at this node.
-        let penalty = match &probe.help {
-            Some(help) if help.nacks_expected > 0 => help.nacks_expected - help.nacks,
+        let penalty = match &probe.fallback {
+            Some(it) if it.nacks_expected > 0 => it.nacks_expected - it.nacks,
             _ => 1,
         };
-        let tcp = tcp.unwrap_or_default();
-        if probe.help.as_ref().is_none_or(|help| help.nacks == 0) {
-            cx.act(Action::NoteSilence);
-            // Another end of the connection comes from the machine there.
-            if matches!(tcp, Tcp::Untried | Tcp::NoConnection) {
-                if let Some((_, is_heard)) = self.silence(cx.now, cx.timing.probe_timeout) {
-                    cx.note(members, &members.name, Note::Unanswered(is_heard));
-                }
-                self.silent_since.get_or_insert((probe.sent, cx.now));
+        if probe.fallback.as_ref().is_none_or(|it| it.nacks == 0) && !reached_host(tcp) {
+            if let Some((_, is_pinged)) = self.isolation(cx.now, cx.timing.probe_timeout) {
+                cx.note(members, &members.name, Note::Unanswered(is_pinged));
             }
+            self.silence.get_or_insert(Silence {
+                since: probe.sent,
+                noticed: cx.now,
+            });
         }
         cx.counters.probes_failed += 1;
         probe.note(cx, members, Answer::None);
         cx.awareness.worsen(penalty);
         info!("memberlist: Suspect {name} has failed, no acks received");
-        let is_known = members.has_answered(name);
+        let is_verified = members.has_answered(name);
         cx.act(Action::Suspect {
             name: name.clone(),
-            incarnation: *incarnation,
+            incarnation: probe.incarnation,
             tcp,
-            doubts: if is_known { 0 } else { DOUBTS_PER_PROBE },
+            sweep: if is_verified { 0 } else { SWEEP_PER_PROBE },
         });
-        self.unanswered = Some(probe);
+        self.failed = Some(probe);
         self.start_missed(cx, members);
-    }
-
-    /// Tells a node that the one that it asked for has sent no ack.
-    pub(crate) fn handle_relay_timeout(&mut self, cx: &mut Context, sequence: u32) {
-        if let Some(relay) = self.relays.remove(&sequence)
-            && relay.nack
-        {
-            cx.send_alone(relay.to, &Message::Nack(relay.sequence).to_bytes());
-        }
     }
 }
 
-/// Whether a node says so if it has pinged another one in vain.
+/// Whether the target's host responded to the TCP ping in any way, even with a reset.
+const fn reached_host(tcp: Tcp) -> bool {
+    !matches!(tcp, Tcp::Untried | Tcp::NoConnection)
+}
+
 fn sends_nacks(node: &Node) -> bool {
     node.info.protocol.max >= NACK_PROTOCOL_MIN
 }
 
-/// Has a few members ping the node of this name and address, and pass on its ack with this number. Returns these members.
-pub(crate) fn ping_through_others<'a>(
+/// Asks a few members to ping the node of this name and address, and to relay its ack with this nonce. Returns these members.
+pub(crate) fn send_indirect_pings<'a>(
     cx: &mut Context,
     members: &'a Members,
     paths: &Paths,
-    (name, at): (&NodeName, SocketAddr),
-    sequence: u32,
+    (name, addr): (&NodeName, SocketAddr),
+    nonce: u32,
 ) -> Vec<&'a Node> {
-    // Verified nodes are preferred: an invented node sends no nack, which would worsen this node's health score. And among
-    // sites that reach only one in the middle, only that one can help.
+    // Verified members are preferred, because a spoofed member sends no nack, which would worsen this node's health score. Directly
+    // reachable members are preferred, because in a hub-and-spoke network only the hub can help.
     let nodes = &members.nodes;
     let count = cx.timing.indirect_checks;
     let can_help = |id: NodeId, node: &Node| {
         id != LOCAL && node.info.name != *name && node.state == NodeState::Alive
     };
     let mut ids = nodes.pick_known_first(&mut cx.rng, count, |id, node| {
-        let addr = node.info.socket_addr();
-        can_help(id, node) && paths.packets_to(addr) == Packets::Arrive
+        can_help(id, node) && paths.packets_to(node.info.socket_addr()) == Packets::Arrive
     });
     if ids.len() < count {
         let others = nodes.pick_known_first(&mut cx.rng, count - ids.len(), |id, node| {
@@ -602,9 +461,9 @@ pub(crate) fn ping_through_others<'a>(
             continue;
         };
         let message = Message::IndirectPing(Ping {
-            seq: sequence,
-            target: Some(at.ip()),
-            port: at.port(),
+            seq: nonce,
+            target: Some(addr.ip()),
+            port: addr.port(),
             node: Cow::Borrowed(name),
             nack: sends_nacks(helper),
             ..members.source()
@@ -618,44 +477,26 @@ pub(crate) fn ping_through_others<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::gossip::codec::message::Claim;
-    use crate::gossip::membership::state::Trust;
 
-    /// A node that probes the only other one. Returns the sequence number of the ping.
+    /// A node that is probing its only peer. Returns the nonce of the ping.
     fn probing() -> (Context, Members, Probes, u32) {
-        let (mut cx, mut members) = (Context::for_tests(), Members::for_tests());
-        let alive = Claim {
-            incarnation: 5,
-            node: "n2".into(),
-            addr: Some([10, 0, 0, 2].into()),
-            port: 7946,
-            versions: Some(crate::gossip::codec::message::Versions::CURRENT),
-            ..Claim::default()
-        };
-        members.apply(cx.now, &mut cx.rng, &alive, Trust::Hearsay);
+        let (mut cx, mut members) = (Context::for_tests(), Members::among(1));
         let mut probes = Probes::default();
         probes.handle_due(&mut cx, &mut members);
-        let [Action::Send { message, .. }] = &cx.actions()[..] else {
-            panic!("no ping");
-        };
-        let Ok(Message::Ping(ping)) = Message::decode(message) else {
-            panic!("no ping");
-        };
-        let sequence = ping.seq;
-        (cx, members, probes, sequence)
+        cx.actions();
+        let nonce = probes.probe.as_ref().unwrap().nonce;
+        (cx, members, probes, nonce)
     }
 
     #[test]
-    fn who_answers_through_another_node_loses_packets() {
-        let (mut cx, mut members, mut probes, seq) = probing();
-        probes.handle_timeout(&mut cx, &members, &Paths::default(), seq);
+    fn relayed_ack_marks_the_path_as_a_detour() {
+        let (mut cx, mut members, mut probes, nonce) = probing();
+        probes.handle_timeout(&mut cx, &members, &Paths::default(), nonce);
         assert!(matches!(cx.actions()[..], [Action::Open(..)]));
-        let (from, payload) = (([10, 0, 0, 3], 7946).into(), &[][..]);
-        let ack = Ack::new(seq, payload);
-        probes.handle_ack(&mut cx, &mut members, from, &ack);
-        let actions = cx.actions();
+        let relay = ([10, 0, 0, 3], 7946).into();
+        probes.handle_ack(&mut cx, &mut members, relay, &Ack::new(nonce, &[]));
         assert!(matches!(
-            actions[..],
+            cx.actions()[..],
             [
                 Action::Abandon(_),
                 Action::NoteAnswer {
@@ -667,35 +508,28 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_answer_is_suspected_in_its_incarnation() {
-        let (mut cx, mut members, mut probes, seq) = probing();
-        probes.handle_end(&mut cx, &mut members, seq);
-        let [
-            Action::NoteSilence,
-            Action::Suspect {
-                incarnation: 5,
-                doubts: DOUBTS_PER_PROBE,
-                ..
-            },
-        ] = cx.actions()[..]
-        else {
-            panic!("nobody is suspected");
+    fn silent_member_is_suspected_in_its_incarnation() {
+        let (mut cx, mut members, mut probes, nonce) = probing();
+        probes.handle_end(&mut cx, &mut members, nonce);
+        let [Action::Suspect { incarnation, .. }] = cx.actions()[..] else {
+            panic!("expected a suspicion");
         };
+        assert_eq!(incarnation, members.named("n2").unwrap().incarnation);
         assert_eq!(cx.awareness.score, 1);
     }
 
     #[test]
-    fn nobody_answers_until_a_sign_of_anybody() {
-        let (mut cx, mut members, mut probes, seq) = probing();
-        let patience = cx.timing.probe_timeout;
-        let sent = cx.now;
-        probes.handle_timeout(&mut cx, &members, &Paths::default(), seq);
-        probes.handle_end(&mut cx, &mut members, seq);
-        // A nack may be late.
-        assert_eq!(probes.silence(sent, patience), None);
-        let later = sent + patience;
-        assert_eq!(probes.silence(later, patience), Some((sent, false)));
-        probes.handle_nack(seq);
-        assert_eq!(probes.silence(later, patience), None);
+    fn isolation_lasts_until_any_response() {
+        let (mut cx, mut members, mut probes, nonce) = probing();
+        let (sent, grace) = (cx.now, cx.timing.probe_timeout);
+        probes.handle_timeout(&mut cx, &members, &Paths::default(), nonce);
+        probes.handle_end(&mut cx, &mut members, nonce);
+        assert_eq!(probes.isolation(sent, grace), None);
+        cx.now += grace;
+        assert_eq!(probes.isolation(cx.now, grace), Some((sent, false)));
+        probes.handle_nack(&cx, nonce);
+        assert_eq!(probes.isolation(cx.now, grace), None);
+        assert!(probes.was_isolated_since(&cx, sent));
+        assert!(!probes.was_isolated_since(&cx, cx.now + grace));
     }
 }

@@ -116,15 +116,19 @@ impl Suspicions {
         self.held_until = until;
     }
 
-    /// Ends a suspicion whose time is over, unless it is extended. Returns the number of confirmations.
-    pub(crate) fn handle_timeout(&mut self, cx: &mut Context, id: NodeId) -> Option<u32> {
+    /// Ends a suspicion whose time is over, unless it is extended. Returns its start and the number of confirmations.
+    pub(crate) fn handle_timeout(
+        &mut self,
+        cx: &mut Context,
+        id: NodeId,
+    ) -> Option<(Instant, u32)> {
         if cx.now < self.held_until {
             let suspicion = self.entries.get_mut(&id)?;
             suspicion.timer = cx.timers.insert(self.held_until, Timer::Suspicion(id));
             return None;
         }
         let suspicion = self.entries.remove(&id)?;
-        Some(suspicion.confirmations())
+        Some((suspicion.since, suspicion.confirmations()))
     }
 }
 

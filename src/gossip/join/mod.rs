@@ -8,11 +8,11 @@
 //! Each join resolves one name at a time, because a lookup by the system's resolver can't be cancelled. One resolver
 //! thread is always left for this node's own joins.
 
+pub(crate) mod greeting;
 pub(crate) mod proofs;
 pub(crate) mod reconnect;
 mod retry;
 mod seed;
-pub(crate) mod strangers;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};

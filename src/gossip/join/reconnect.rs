@@ -12,7 +12,7 @@
 //! push/pull reveals the rest of the cluster. The number of departed members that never acknowledged a ping is bounded, since they
 //! may be spoofed.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -23,6 +23,7 @@ use rand::seq::IteratorRandom;
 use super::retry::Retry;
 use super::seed::Seed;
 use crate::gossip::action::{Action, JoinEntry, Rejoin};
+use crate::gossip::challenge::{Challenge, Goal, Schedule};
 use crate::gossip::context::Context;
 use crate::gossip::event::GossipEvent;
 use crate::gossip::membership::state::Members;
@@ -53,14 +54,6 @@ struct Departed {
     unresponsive: bool,
 }
 
-/// A ping by name that awaits its ack.
-#[derive(Debug)]
-struct PendingPing {
-    name: NodeName,
-    addr: SocketAddr,
-    expires: Instant,
-}
-
 /// The nodes that this node tries to reconnect to.
 #[derive(Debug)]
 pub(crate) struct Reconnect {
@@ -70,8 +63,6 @@ pub(crate) struct Reconnect {
     unverified: usize,
     /// Former addresses of members that returned at another address, oldest first.
     vacated: VecDeque<SocketAddr>,
-    /// By sequence number.
-    pings: HashMap<u32, PendingPing>,
     next_round: Option<Instant>,
     /// No round starts before this time.
     earliest_round: Instant,
@@ -92,7 +83,6 @@ impl Reconnect {
             departed: BTreeMap::new(),
             unverified: 0,
             vacated: VecDeque::new(),
-            pings: HashMap::new(),
             earliest_round: cx.now,
             restart_pending: false,
             ping_back_after: cx.now,
@@ -106,7 +96,6 @@ impl Reconnect {
         self.seeds = Vec::new();
         self.departed = BTreeMap::new();
         self.unverified = 0;
-        self.pings = HashMap::new();
         self.next_round = None;
     }
 
@@ -204,10 +193,8 @@ impl Reconnect {
         }
     }
 
-    /// Restarts all schedules, because this node was suspended or its network changed. Pending acks are discarded: they may come from
-    /// the previous owner of an address.
+    /// Restarts all schedules, because this node was suspended or its network changed.
     pub(crate) fn restart(&mut self, now: Instant) {
-        self.pings.clear();
         if self.next_round.is_some() {
             self.restart_pending = true;
             self.schedule_round(now);
@@ -236,7 +223,6 @@ impl Reconnect {
 
     /// Runs a round: makes the attempts that are due.
     pub(crate) fn handle_timeout(&mut self, cx: &mut Context, members: &Members) {
-        self.pings.retain(|_, ping| cx.now < ping.expires);
         if std::mem::take(&mut self.restart_pending) {
             self.retries().for_each(|retry| *retry = Retry::new(cx));
         }
@@ -278,10 +264,10 @@ impl Reconnect {
                 && let Some(guess) = self.guess_addr(cx, addr)
                 && !members.lives_at(guess)
             {
-                self.ping(cx, members, name.clone(), guess);
+                ping(cx, members, name.clone(), guess);
             }
             if !is_reassigned {
-                self.ping(cx, members, name, addr);
+                ping(cx, members, name, addr);
             }
         }
     }
@@ -317,38 +303,19 @@ impl Reconnect {
         let is_new = !name.is_empty() && self.target(name).is_none();
         if members.peers_active == 0 && is_new && !self.stopped && self.ping_back_after <= cx.now {
             self.ping_back_after = cx.now + round_interval(cx);
-            self.pings.retain(|_, ping| cx.now < ping.expires);
-            self.ping(cx, members, name.into(), addr);
+            ping(cx, members, name.into(), addr);
         }
-    }
-
-    fn ping(&mut self, cx: &mut Context, members: &Members, name: NodeName, addr: SocketAddr) {
-        // The sequence number is a nonce, so that only the receiver can acknowledge the ping.
-        let sequence = cx.unguessable();
-        // The receiver may belong to another cluster, so no broadcasts are piggybacked.
-        cx.send_alone(addr, &members.ping(sequence, &name));
-        let expires = cx.now + 2 * cx.timing.probe_interval;
-        let ping = PendingPing {
-            name,
-            addr,
-            expires,
-        };
-        self.pings.insert(sequence, ping);
     }
 }
 
 /// Results.
 impl Reconnect {
-    /// Handles an ack, and joins its sender if this node has pinged it by name. Returns whether the ack was expected.
-    pub(crate) fn handle_ack(&mut self, cx: &mut Context, sequence: u32) -> bool {
-        let ping = self.pings.remove(&sequence);
-        let Some(PendingPing { name, addr, .. }) = ping.filter(|ping| cx.now < ping.expires) else {
-            return false;
-        };
-        self.pings.clear();
+    /// Joins a node that has acknowledged a ping by name. The other pings are canceled, because one join reveals the whole cluster.
+    pub(crate) fn handle_ack(cx: &mut Context, name: &str, addr: SocketAddr) {
+        cx.challenges
+            .cancel(|goal, _| matches!(goal, Goal::Reconnect));
         info!("serf: attempting reconnect to {name} {addr}");
         cx.act(Action::Join(Rejoin::Member, addr.to_string()));
-        true
     }
 
     /// Handles the result for one entry of a join that this node or its owner started. Returns whether the entry is a seed that
@@ -364,9 +331,23 @@ impl Reconnect {
         };
         let is_new_contact = seed.handle_joined(cx, members, entry);
         for (name, addr) in seed.ping_targets(cx, members, entry) {
-            self.ping(cx, members, name, addr);
+            ping(cx, members, name, addr);
         }
         is_new_contact
+    }
+}
+
+/// Challenges the node of this name at an address.
+fn ping(cx: &mut Context, members: &Members, name: NodeName, addr: SocketAddr) {
+    let challenge = Challenge {
+        goal: Goal::Reconnect,
+        name: name.clone(),
+        addr,
+    };
+    let until = cx.now + 2 * cx.timing.probe_interval;
+    if let Some(nonce) = cx.challenge(challenge, Schedule::Once { until }) {
+        // The receiver may belong to another cluster, so no broadcasts are piggybacked.
+        cx.send_alone(addr, &members.ping(nonce, &name));
     }
 }
 

@@ -352,10 +352,10 @@ impl Members {
             self.nodes.set_answered(id, false);
         }
         if let Some(node) = self.nodes.get_mut(id) {
-            node.incarnation = alive.incarnation;
             node.long_addr = alive.has_long_addr();
             node.is_back |= has_failed && trust == Trust::Hearsay;
         }
+        self.nodes.set_incarnation(id, alive.incarnation);
         self.nodes.set_state(now, id, NodeState::Alive);
         self.peers_active += usize::from(returned);
         Ok(Change::Lives {
@@ -450,13 +450,13 @@ impl Members {
 
     fn apply_suspect(&mut self, now: Instant, suspect: &Claim<'_>) -> Result<Change, Change> {
         let id = self.accused(suspect)?;
-        let node = self.nodes.get_mut(id).ok_or(Change::Nothing)?;
+        let node = self.nodes.get(id).ok_or(Change::Nothing)?;
         Ok(match node.state {
             NodeState::Dead | NodeState::Left => Change::Nothing,
             NodeState::Suspect => Change::SuspectedAgain(id),
             NodeState::Alive if id == LOCAL => self.refute(suspect.incarnation),
             NodeState::Alive => {
-                node.incarnation = suspect.incarnation;
+                self.nodes.set_incarnation(id, suspect.incarnation);
                 self.nodes.set_state(now, id, NodeState::Suspect);
                 Change::Suspected(id)
             }
@@ -465,14 +465,15 @@ impl Members {
 
     fn apply_dead(&mut self, now: Instant, dead: &Claim<'_>) -> Result<Change, Change> {
         let id = self.accused(dead)?;
-        let node = self.nodes.get_mut(id).ok_or(Change::Nothing)?;
+        let node = self.nodes.get(id).ok_or(Change::Nothing)?;
         if id == LOCAL && !node.is_gone() {
             return Ok(self.refute(dead.incarnation));
         }
         // Alive messages that are older than this claim must not bring the node back.
-        let known = std::mem::replace(&mut node.incarnation, dead.incarnation);
-        if node.is_gone() {
-            let news = dead.incarnation > known && node.state == NodeState::Dead;
+        let (known, state, is_gone) = (node.incarnation, node.state, node.is_gone());
+        self.nodes.set_incarnation(id, dead.incarnation);
+        if is_gone {
+            let news = dead.incarnation > known && state == NodeState::Dead;
             return Ok(if news {
                 Change::AccusedAgain(id)
             } else {
@@ -501,20 +502,25 @@ impl Members {
 
     /// Raises this node's incarnation above the one in the claim.
     fn refute(&mut self, claimed: u32) -> Change {
-        let node = self.nodes.local_mut();
-        if claimed.saturating_sub(node.incarnation) > REACH {
+        if claimed.saturating_sub(self.nodes.local().incarnation) > REACH {
             self.may_recall = false;
         }
-        node.incarnation = next_incarnation(node.incarnation.max(claimed));
+        self.raise_incarnation(claimed);
         Change::Refuted
+    }
+
+    /// Raises this node's incarnation above its current value and above `floor`. Returns the new value.
+    fn raise_incarnation(&mut self, floor: u32) -> u32 {
+        let incarnation = next_incarnation(self.nodes.local().incarnation.max(floor));
+        self.nodes.set_incarnation(LOCAL, incarnation);
+        incarnation
     }
 
     /// Changes the address that this node advertises, and raises its incarnation.
     pub(crate) fn set_advertise(&mut self, advertise: SocketAddr) {
-        let node = self.nodes.local_mut();
-        node.incarnation = next_incarnation(node.incarnation);
+        let incarnation = self.raise_incarnation(0);
         let address = std::mem::replace(&mut self.advertise, advertise);
-        self.former = Some((address, node.incarnation));
+        self.former = Some((address, incarnation));
         self.renew();
     }
 
@@ -537,8 +543,8 @@ impl Members {
 
     /// Changes this node's meta data and raises its incarnation. Returns whether the meta data differ.
     pub(crate) fn set_meta(&mut self, meta: &[u8]) -> bool {
-        let node = self.nodes.local_mut();
-        node.incarnation = next_incarnation(node.incarnation);
+        self.raise_incarnation(0);
+        let node = self.nodes.local();
         let changed = *node.info.meta() != *meta;
         let versions = node.versions();
         let info = self.describe(self.name.clone(), self.advertise, meta, versions);

@@ -1,10 +1,11 @@
 //! The table of known nodes, and the ring in which they are probed.
 //!
-//! Each node is in the table once, indexed by name, and once in the ring. In a large cluster this table is the largest
-//! part of the process, so an entry is small: the index stores no names of its own, and the node's description is
-//! shared with the layers above. The ring is shuffled after each pass, when nodes that have been gone for long are
-//! removed as well. Source: hashicorp/memberlist, `state.go` (`resetNodes`, `aliveNode`) and `util.go`
-//! (`kRandomNodes`).
+//! In a large cluster this table dominates the process's memory, so entries are small: the name index stores only ids, and a node's
+//! description is shared with the layers above. The ring is shuffled after each pass, which also removes nodes that departed long
+//! ago. Source: hashicorp/memberlist, `state.go` (`resetNodes`, `aliveNode`) and `util.go` (`kRandomNodes`).
+//!
+//! Invariants: each node is in the index and in the ring exactly once, and [`Totals`] is the sum over all nodes. The fields that
+//! enter the totals must therefore be changed through the table's setters.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -22,6 +23,7 @@ use slab::Slab;
 use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::{Claim, NodeState, Versions};
 use crate::model::NodeInfo;
+use crate::util::lossless;
 
 /// Approximate size of a node in bytes, without its name and meta data: here, in the member list and in the snapshot.
 const NODE_BYTES: usize = 512;
@@ -72,14 +74,13 @@ pub(crate) struct Node {
     pub(crate) info: Arc<NodeInfo>,
     pub(crate) incarnation: u32,
     pub(crate) state: NodeState,
-    /// Changed by [`NodeTable::set_implementation`], which maintains a count.
     implementation: Implementation,
-    /// Whether it has ever answered this node, or is this node.
+    /// Whether the node is *verified*: it has answered a challenge of this node, or is this node. Unverified nodes may be spoofed.
     pub(crate) answered: bool,
     /// The number of the first [broadcast](crate::gossip::dissemination) after the node joined or
     /// returned. The node is not sent earlier events and queries.
     pub(crate) since: u64,
-    /// Whether it has come back from a failure by the word of others, and has not answered since.
+    /// Whether other nodes have reported its return from a failure, and it has not answered since.
     pub(crate) is_back: bool,
     /// Whether it writes its IPv4 address in 16 bytes, as Serf does by default. memberlist compares the bytes:
     /// the node would take itself for another one if they were repeated in another form.
@@ -131,9 +132,32 @@ impl Node {
         self.implementation == Implementation::Serfling
     }
 
-    /// Whether the node is live and runs this implementation, as a summand for the table's totals.
-    fn counts_as(&self, implementation: Implementation) -> usize {
-        usize::from(self.implementation == implementation && !self.is_gone())
+    /// Whether the node is live, and its implementation is not known yet.
+    pub(crate) fn is_unidentified(&self) -> bool {
+        self.implementation == Implementation::Unknown && !self.is_gone()
+    }
+
+    /// The node's summand in the [digest](crate::gossip::anti_entropy::digest); 0 if it has departed.
+    pub(crate) fn hash(&self) -> u32 {
+        if self.is_gone() {
+            return 0;
+        }
+        let ip = match self.info.addr {
+            IpAddr::V4(ip) => ip.to_ipv6_mapped(),
+            IpAddr::V6(ip) => ip,
+        };
+        let mut crc = crc32fast::Hasher::new();
+        crc.update(&[self.state as u8]);
+        crc.update(&self.incarnation.to_be_bytes());
+        crc.update(&ip.octets());
+        crc.update(&self.info.port.to_be_bytes());
+        crc.update(&lossless::to_bytes(&self.info.name));
+        crc.update(self.info.meta());
+        // CRC-32 is linear, so similar changes to several nodes could cancel in the sum. MurmurHash3's finalizer prevents that.
+        let mut hash = crc.finalize();
+        hash = (hash ^ (hash >> 16)).wrapping_mul(0x85eb_ca6b);
+        hash = (hash ^ (hash >> 13)).wrapping_mul(0xc2b2_ae35);
+        hash ^ (hash >> 16)
     }
 
     /// Whether the node can be sent to others. Other agents reject messages that contain a node without versions.
@@ -174,6 +198,42 @@ impl Node {
     }
 }
 
+/// Sums over nodes. The table maintains them incrementally, so that reading them takes constant time.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct Totals {
+    unverified: usize,
+    unverified_bytes: usize,
+    /// Live members that are known to be Serf agents.
+    serf_agents: usize,
+    /// Live members whose implementation is unknown.
+    unidentified: usize,
+    /// Wrapping sum of [`Node::hash`].
+    hash: u32,
+}
+
+impl Totals {
+    fn of(node: &Node) -> Self {
+        Self {
+            unverified: usize::from(!node.answered),
+            unverified_bytes: if node.answered { 0 } else { node.bytes() },
+            serf_agents: usize::from(
+                node.implementation == Implementation::Serf && !node.is_gone(),
+            ),
+            unidentified: usize::from(node.is_unidentified()),
+            hash: node.hash(),
+        }
+    }
+
+    /// Replaces the summand `old` with `new`.
+    const fn replace(&mut self, old: Self, new: Self) {
+        self.unverified = self.unverified + new.unverified - old.unverified;
+        self.unverified_bytes = self.unverified_bytes + new.unverified_bytes - old.unverified_bytes;
+        self.serf_agents = self.serf_agents + new.serf_agents - old.serf_agents;
+        self.unidentified = self.unidentified + new.unidentified - old.unidentified;
+        self.hash = self.hash.wrapping_add(new.hash).wrapping_sub(old.hash);
+    }
+}
+
 /// Capacity to add to a list of `len` nodes that is full. Doubling it, as lists do by themselves, would leave up to half
 /// of the memory unused.
 pub(crate) const fn spare(len: usize) -> usize {
@@ -209,13 +269,7 @@ pub(crate) struct NodeTable {
     next: usize,
     /// Verified nodes.
     known: Vec<NodeId>,
-    /// Number of unverified nodes, and their size in bytes.
-    unverified: usize,
-    unverified_bytes: usize,
-    /// Number of live members that are known to be Serf agents.
-    serf_agents: usize,
-    /// Number of other live members whose implementation is unknown.
-    unidentified: usize,
+    totals: Totals,
     /// When nodes left or failed.
     gone_since: HashMap<NodeId, Instant>,
 }
@@ -227,6 +281,7 @@ impl NodeTable {
         local.answered = true;
         local.implementation = Implementation::Serfling;
         Self {
+            totals: Totals::of(&local),
             local,
             others: Slab::new(),
             by_name: HashTable::new(),
@@ -234,10 +289,6 @@ impl NodeTable {
             ring: vec![LOCAL],
             next: 0,
             known: vec![LOCAL],
-            unverified: 0,
-            unverified_bytes: 0,
-            serf_agents: 0,
-            unidentified: 0,
             gone_since: HashMap::new(),
         }
     }
@@ -245,10 +296,6 @@ impl NodeTable {
     /// This node.
     pub(crate) const fn local(&self) -> &Node {
         &self.local
-    }
-
-    pub(crate) const fn local_mut(&mut self) -> &mut Node {
-        &mut self.local
     }
 
     /// Number of nodes, including this one and those that are gone.
@@ -261,28 +308,27 @@ impl NodeTable {
     }
 
     pub(crate) const fn unverified(&self) -> usize {
-        self.unverified
+        self.totals.unverified
     }
 
     pub(crate) const fn unverified_bytes(&self) -> usize {
-        self.unverified_bytes
+        self.totals.unverified_bytes
     }
 
-    /// Marks a node as verified if it has answered this one, or as unverified if others claim that it has a new address.
+    /// The membership hash of the [digest](crate::gossip::anti_entropy::digest).
+    pub(crate) const fn hash(&self) -> u32 {
+        self.totals.hash
+    }
+
+    /// Marks a node as verified or unverified.
     pub(crate) fn set_answered(&mut self, id: NodeId, answered: bool) {
-        let node = self.get_mut(id);
-        let Some(node) = node.filter(|node| node.answered != answered) else {
+        if self.get(id).is_none_or(|node| node.answered == answered) {
             return;
-        };
-        node.answered = answered;
-        let bytes = node.bytes();
+        }
+        self.update(id, |node| node.answered = answered);
         if answered {
-            self.unverified -= 1;
-            self.unverified_bytes -= bytes;
             self.note_known(id);
         } else {
-            self.unverified += 1;
-            self.unverified_bytes += bytes;
             self.known.retain(|known| *known != id);
         }
     }
@@ -297,35 +343,35 @@ impl NodeTable {
 
     /// Replaces the description of a node.
     pub(crate) fn set_info(&mut self, id: NodeId, info: Arc<NodeInfo>) {
-        let Some(node) = self.get_mut(id) else {
-            return;
-        };
-        let before = node.bytes();
-        node.info = info;
-        let after = node.bytes();
-        if !node.answered {
-            self.unverified_bytes = self.unverified_bytes + after - before;
-        }
+        self.update(id, |node| node.info = info);
+    }
+
+    pub(crate) fn set_incarnation(&mut self, id: NodeId, incarnation: u32) {
+        self.update(id, |node| node.incarnation = incarnation);
     }
 
     /// Number of live members that are known to be Serf agents.
     pub(crate) const fn serf_agents(&self) -> usize {
-        self.serf_agents
+        self.totals.serf_agents
     }
 
     /// Number of live members whose implementation is not known yet.
     pub(crate) const fn unidentified(&self) -> usize {
-        self.unidentified
+        self.totals.unidentified
     }
 
     /// Whether a live member is a Serf agent or has not been identified yet.
     pub(crate) const fn may_have_serf_agents(&self) -> bool {
-        self.serf_agents + self.unidentified > 0
+        self.totals.serf_agents + self.totals.unidentified > 0
     }
 
     /// Records which program another node runs.
     pub(crate) fn set_implementation(&mut self, id: NodeId, implementation: Implementation) {
-        if id != LOCAL {
+        if id != LOCAL
+            && self
+                .get(id)
+                .is_some_and(|node| node.implementation != implementation)
+        {
             self.update(id, |node| node.implementation = implementation);
         }
     }
@@ -335,14 +381,10 @@ impl NodeTable {
         let Some(node) = self.get_mut(id) else {
             return;
         };
-        let counts = |node: &Node| {
-            [Implementation::Serf, Implementation::Unknown].map(|kind| node.counts_as(kind))
-        };
-        let before = counts(node);
+        let old = Totals::of(node);
         change(node);
-        let after = counts(node);
-        self.serf_agents = self.serf_agents + after[0] - before[0];
-        self.unidentified = self.unidentified + after[1] - before[1];
+        let new = Totals::of(node);
+        self.totals.replace(old, new);
     }
 
     pub(crate) fn set_state(&mut self, now: Instant, id: NodeId, state: NodeState) {
@@ -398,12 +440,8 @@ impl NodeTable {
     /// Adds a node whose name is not in the table, at a random position of the ring.
     pub(crate) fn insert(&mut self, rng: &mut StdRng, node: Node) -> NodeId {
         let name_hash = self.hasher.hash_one(&*node.info.name);
-        self.unidentified += node.counts_as(Implementation::Unknown);
         let answered = node.answered;
-        if !answered {
-            self.unverified += 1;
-            self.unverified_bytes += node.bytes();
-        }
+        self.totals.replace(Totals::default(), Totals::of(&node));
         if self.others.len() == self.others.capacity() {
             self.others.reserve_exact(spare(self.others.len()));
         }
@@ -461,12 +499,7 @@ impl NodeTable {
         if let Ok(entry) = self.by_name.find_entry(hash, |other| *other == id) {
             entry.remove();
         }
-        if !node.answered {
-            self.unverified -= 1;
-            self.unverified_bytes -= node.bytes();
-        }
-        self.serf_agents -= node.counts_as(Implementation::Serf);
-        self.unidentified -= node.counts_as(Implementation::Unknown);
+        self.totals.replace(Totals::of(&node), Totals::default());
         self.gone_since.remove(&id);
         Some(node)
     }
@@ -588,142 +621,4 @@ impl NodeTable {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-    use std::net::Ipv4Addr;
-
-    use rand::SeedableRng;
-
-    use super::*;
-
-    const LONG: Duration = Duration::from_secs(30);
-
-    fn info(number: u32) -> Arc<NodeInfo> {
-        let (name, addr) = (format!("n{number}"), (Ipv4Addr::LOCALHOST, 7946));
-        let Versions { protocol, delegate } = Versions::CURRENT;
-        NodeInfo::new(name.into(), addr.into(), b"", protocol, delegate).into()
-    }
-
-    fn table(rng: &mut StdRng, count: u32) -> NodeTable {
-        let mut table = NodeTable::new(info(0));
-        for number in 1..count {
-            table.insert(rng, Node::new(info(number), 1));
-        }
-        table
-    }
-
-    #[test]
-    fn each_time_around_every_node_is_probed_once() {
-        let (now, mut rng) = (Instant::now(), StdRng::seed_from_u64(1));
-        let mut table = table(&mut rng, 20);
-        for _ in 0..3 {
-            let round: BTreeSet<_> = (0..19)
-                .filter_map(|_| table.next_to_probe(now, &mut rng, LONG))
-                .collect();
-            assert_eq!(round, (1..20).collect());
-        }
-    }
-
-    #[test]
-    fn room_for_nodes_that_never_came_is_released() {
-        let (now, mut rng) = (Instant::now(), StdRng::seed_from_u64(3));
-        let mut table = table(&mut rng, 3);
-        table.expect(10_000);
-        assert!(table.by_name.capacity() >= 10_000);
-        table.forget_gone(now, LONG);
-        assert!(table.by_name.capacity() <= 4 * INDEX_KEPT);
-        assert_eq!(table.find("n1"), Some(1));
-    }
-
-    #[test]
-    fn nodes_that_are_gone_for_long_are_forgotten() {
-        let (now, mut rng) = (Instant::now(), StdRng::seed_from_u64(2));
-        let mut table = table(&mut rng, 3);
-        table.set_state(now, 1, NodeState::Dead);
-        for at in [now, now + LONG] {
-            for _ in 0..3 {
-                assert_eq!(table.next_to_probe(at, &mut rng, LONG), Some(2));
-            }
-            assert_eq!(table.len(), 3);
-        }
-        let later = now + LONG + Duration::from_secs(1);
-        for _ in 0..3 {
-            table.next_to_probe(later, &mut rng, LONG);
-        }
-        assert_eq!((table.len(), table.find("n1")), (2, None));
-        assert_eq!(table.find("n2"), Some(2));
-    }
-
-    #[test]
-    fn removing_nodes_keeps_the_order_of_probes() {
-        let (now, mut rng) = (Instant::now(), StdRng::seed_from_u64(5));
-        let mut table = table(&mut rng, 20);
-        let mut probed = BTreeSet::new();
-        for _ in 0..9 {
-            probed.extend(table.next_to_probe(now, &mut rng, LONG));
-        }
-        // One node that was probed and one that was not.
-        let waiting = (1..20).find(|id| !probed.contains(id)).unwrap();
-        for id in [*probed.first().unwrap(), waiting] {
-            table.set_state(now, id, NodeState::Dead);
-        }
-        let later = now + LONG + Duration::from_secs(1);
-        table.forget_gone(later, LONG);
-        assert_eq!(table.len(), 18);
-        for _ in 0..9 {
-            let next = table.next_to_probe(later, &mut rng, LONG).unwrap();
-            assert!(probed.insert(next), "{next} again");
-        }
-    }
-
-    #[test]
-    fn a_node_alone_has_nobody_to_probe() {
-        let (now, mut rng) = (Instant::now(), StdRng::seed_from_u64(3));
-        let mut table = table(&mut rng, 1);
-        assert_eq!(table.next_to_probe(now, &mut rng, LONG), None);
-        // This node stays in its table after it has left.
-        table.set_state(now, LOCAL, NodeState::Left);
-        table.forget_gone(now + 2 * LONG, LONG);
-        assert_eq!((table.len(), table.find("n0")), (1, Some(LOCAL)));
-    }
-
-    #[test]
-    fn none_are_picked_of_none() {
-        let (table, mut rng) = (NodeTable::new(info(0)), StdRng::seed_from_u64(1));
-        for count in [0, 3] {
-            let picked = table.pick_known(&mut rng, count, |id, _| id != LOCAL);
-            assert!(picked.is_empty());
-        }
-    }
-
-    #[test]
-    fn picks_are_different_and_pass() {
-        let mut rng = StdRng::seed_from_u64(4);
-        for count in [4, 100] {
-            let table = table(&mut rng, count);
-            let mut seen = BTreeSet::new();
-            for _ in 0..1000 {
-                let picked = table.pick(&mut rng, 3, |id, _| id != 0);
-                let different: BTreeSet<_> = picked.iter().copied().collect();
-                assert_eq!(different.len(), 3);
-                seen.extend(different);
-            }
-            assert_eq!(seen, (1..count).collect());
-        }
-    }
-
-    #[test]
-    fn the_size_of_unverified_nodes_follows_their_changes() {
-        let mut rng = StdRng::seed_from_u64(6);
-        let mut table = table(&mut rng, 3);
-        let other = info(1_000_000);
-        let longer = other.name.len() - info(1).name.len();
-        let before = table.unverified_bytes;
-        table.set_info(1, Arc::clone(&other));
-        assert_eq!(table.unverified_bytes, before + longer);
-        table.set_answered(1, true);
-        table.set_info(1, info(1));
-        assert_eq!(table.unverified, 1);
-        assert_eq!(table.unverified_bytes, table.get(2).unwrap().bytes());
-    }
-}
+mod tests;

@@ -1,8 +1,5 @@
-//! Claims about nodes: applies them to the membership table, and tells the parts what has changed. This is the one place from which a
-//! member's change reaches them.
-//!
-//! If a claim's incarnation is too far from the known one, this node does a push/pull with the node that the claim is
-//! about.
+//! Applies claims about nodes to the membership table, and propagates each change to the other components: suspicion timers,
+//! dissemination, the journal and the delegate. No other code reacts to a change of the table.
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
@@ -11,9 +8,10 @@ use std::time::Instant;
 
 use log::{debug, info, warn};
 
-use crate::gossip::action::{Exchange, Peek};
-use crate::gossip::anti_entropy::merge::{Merge, Merged, Step, Stop};
+use crate::gossip::action::Exchange;
+use crate::gossip::anti_entropy::merge::{Listed, Merge, Step, Stop};
 use crate::gossip::codec::message::{Claim, Message, NodeState};
+use crate::gossip::codec::stream::PushPull;
 use crate::gossip::diagnostics::journal::{Note, Tcp};
 use crate::gossip::dissemination::{BroadcastOptions, BroadcastToken, Queue};
 use crate::gossip::membership::state::{Change, Trust};
@@ -22,19 +20,21 @@ use crate::gossip::timing::Timer;
 use crate::gossip::{Gossip, GossipEvent};
 use crate::model::{NodeInfo, NodeName};
 
-/// Others need this many probe timeouts to find out that a node has moved.
+/// Time that other nodes need to validate an address change, in probe timeouts.
 const PROBE_TIMEOUTS_TO_MOVE: u32 = 6;
 
-/// Whether to rebroadcast a claim that changed something.
+/// Which changes are rebroadcast as rumors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Rebroadcast {
-    /// Other nodes may not know it yet.
-    Yes,
-    /// All nodes that this one could send to know it already.
-    No,
+    /// Every change.
+    All,
+    /// Every change except a new member. A change to a known member must replace any queued rumor about that member.
+    ExceptNewMembers,
+    /// Every change except a failure, which only this node should believe.
+    ExceptFailures,
 }
 
-/// What others say.
+/// Claims.
 impl Gossip {
     /// Handles a claim about a node.
     pub(crate) fn handle_claim(
@@ -46,14 +46,13 @@ impl Gossip {
         if trust == Trust::Hearsay
             && let Some(mute_at) = self.reconnect.mute_at(&claim.node)
             && self
-                .checks
+                .validator
                 .check_return(&mut self.cx, &self.members, claim, mute_at)
         {
             return;
         }
-        // What was heard of a known node may be waiting to be sent, and is replaced.
-        let rebroadcasts =
-            rebroadcast == Rebroadcast::Yes || self.members.nodes.find(&claim.node).is_some();
+        let rebroadcasts = rebroadcast != Rebroadcast::ExceptNewMembers
+            || self.members.nodes.find(&claim.node).is_some();
         let now = self.cx.now;
         let rng = &mut self.cx.rng;
         match self.members.apply(now, rng, claim, trust) {
@@ -77,7 +76,7 @@ impl Gossip {
                     claim.node, claim.incarnation
                 );
                 if let Some(id) = ask {
-                    self.checks.ask_source(&mut self.cx, &self.members, id);
+                    self.validator.ask_source(&mut self.cx, &self.members, id);
                 }
             }
             Change::Refuted => self.refuted(claim),
@@ -102,7 +101,7 @@ impl Gossip {
                 }
                 if returned {
                     self.emit_node(id, GossipEvent::Alive);
-                    self.arm_for_company();
+                    self.start_timers();
                 } else if updated || moved_from.is_some() {
                     self.emit_node(id, GossipEvent::Updated);
                 }
@@ -128,14 +127,16 @@ impl Gossip {
                     self.paths.forget(node.info.socket_addr());
                     self.streamed_messages.forget(node.info.socket_addr());
                 }
-                self.pass_on(id, claim);
+                if rebroadcast != Rebroadcast::ExceptFailures {
+                    self.pass_on(id, claim);
+                }
                 self.emit_gone(id, left, self.known_name(&claim.from));
             }
             Change::AccusedAgain(id) => self.pass_on(id, claim),
         }
     }
 
-    /// Handles that a node of this name is said to be at another address than the known one.
+    /// Handles an alive message whose address differs from the known one.
     fn handle_conflict(
         &mut self,
         claim: &Claim<'_>,
@@ -143,7 +144,11 @@ impl Gossip {
         state: NodeState,
     ) {
         let name = &*claim.node;
-        self.checks.check_move(&mut self.cx, &self.members, claim);
+        self.validator
+            .check_move(&mut self.cx, &self.members, claim);
+        if *name == *self.members.name {
+            self.greetings.handle_name_conflict();
+        }
         if state == NodeState::Dead {
             return;
         }
@@ -157,12 +162,12 @@ impl Gossip {
             existing,
             other,
         });
-        // A machine with both addresses says itself which one it has chosen.
+        // A multihomed node answers at both addresses, so only the node itself can settle which one it advertises.
         if let Some(id) = self.members.nodes.find(name)
             && id != LOCAL
             && state == NodeState::Alive
         {
-            self.checks.ask_source(&mut self.cx, &self.members, id);
+            self.validator.ask_source(&mut self.cx, &self.members, id);
         }
     }
 
@@ -180,17 +185,17 @@ impl Gossip {
         self.paths.forget(from);
     }
 
-    /// Schedules probes, push/pulls and gossip, because there is another node.
-    fn arm_for_company(&mut self) {
+    /// Starts the timers for probes, push/pulls and gossip, which stop while this node is alone.
+    fn start_timers(&mut self) {
         if self.members.peers_active == 0 || self.members.left {
             return;
         }
         self.probes.arm(&mut self.cx);
-        self.push_pulls.handle_news(&mut self.cx, &self.members);
+        self.scheduler.arm(&mut self.cx);
         self.dissemination.resume(&mut self.cx, &self.members);
     }
 
-    /// Removes unverified nodes while there are too many. Most of them are invented, so it is random which ones go.
+    /// Evicts random unverified members while they exceed their limits. At that point, most of them are spoofed.
     fn bound_unverified(&mut self) {
         let limits = self.members.unverified_limits;
         while self.unverified() > limits.count
@@ -228,17 +233,15 @@ impl Gossip {
             }
             NodeState::Dead | NodeState::Left => {
                 warn!("memberlist: Refuting a dead message (from: {from})");
-                // Nodes that are gone hear no news, so there may be some.
-                self.push_pulls.compare_soon();
             }
         }
-        // Others may suspect this node because of a problem here.
+        // The accusation may be caused by a problem at this node.
         self.cx.awareness.worsen(1);
         self.broadcast_alive(LOCAL, BroadcastOptions::default());
     }
 
-    /// Repeats this node's refutation if it was sent often enough, and somebody still accuses this node of what came before. Among
-    /// sites that reach only the one in the middle, most of its transmissions are lost.
+    /// Repeats this node's refutation if an outdated accusation arrives after the last retransmission. In a hub-and-spoke network,
+    /// most transmissions of a spoke are lost.
     fn refute_again(&mut self, claim: &Claim<'_>) {
         let members = &self.members;
         if claim.state != NodeState::Alive
@@ -257,13 +260,16 @@ impl Gossip {
             tcp,
             ..Claim::suspect(name, incarnation, &me)
         };
-        self.handle_claim(&suspect, Trust::Hearsay, Rebroadcast::Yes);
+        self.handle_claim(&suspect, Trust::Hearsay, Rebroadcast::All);
     }
 
-    /// Declares a node dead whose suspicion has ended.
+    /// Declares a member failed because its suspicion has timed out.
+    ///
+    /// If this node was isolated during the suspicion, the member had no chance to refute it. The verdict then stays local: once the
+    /// network is back, a rumor would make every node report a live member as failed.
     pub(crate) fn end_suspicion(&mut self, id: NodeId) {
         let ended = self.suspicions.handle_timeout(&mut self.cx, id);
-        let (Some(confirmations), Some(node)) = (ended, self.members.get(id)) else {
+        let (Some((since, confirmations)), Some(node)) = (ended, self.members.get(id)) else {
             return;
         };
         let incarnation = node.incarnation;
@@ -273,13 +279,18 @@ impl Gossip {
         );
         let me = self.members.name.clone();
         let dead = Claim::dead(&name, incarnation, &me);
-        self.handle_claim(&dead, Trust::Hearsay, Rebroadcast::Yes);
+        let rebroadcast = if self.probes.was_isolated_since(&self.cx, since) {
+            Rebroadcast::ExceptFailures
+        } else {
+            Rebroadcast::All
+        };
+        self.handle_claim(&dead, Trust::Hearsay, rebroadcast);
     }
 }
 
-/// The states of other nodes.
+/// Merging push/pull states.
 impl Gossip {
-    /// Goes through the next part of a state, or through a few small ones.
+    /// Merges one time slice of a state, or a few small states.
     pub(crate) fn merge_some(&mut self) {
         let mut held = 0;
         loop {
@@ -292,30 +303,15 @@ impl Gossip {
     }
 
     fn merge_part(&mut self, mut merge: Merge) {
-        let is_known = merge.is_of_newcomer() && self.push_pulls.is_known_to_one();
-        let rebroadcast = if is_known {
-            Rebroadcast::No
+        let rebroadcast = if merge.spreads_new_members(self.push_pulls.is_known_to_one()) {
+            Rebroadcast::All
         } else {
-            Rebroadcast::Yes
+            Rebroadcast::ExceptNewMembers
         };
         let stop = loop {
-            let is_known = |name: &str| {
-                self.reconnect.target_addr(name).is_some() || self.members.living(name).is_some()
-            };
-            match merge.step(&mut self.cx, &self.members, is_known) {
+            match merge.step(&mut self.cx, &self.members) {
                 Step::Next => {}
-                Step::Merge {
-                    claim,
-                    own,
-                    answered,
-                    sender,
-                } => {
-                    let sender = sender.map(|sender| (claim.node.clone(), sender));
-                    self.merge_node(claim, own, answered, rebroadcast);
-                    if let Some((name, implementation)) = sender {
-                        self.members.set_implementation(&name, implementation);
-                    }
-                }
+                Step::Apply(listed) => self.merge_node(listed, rebroadcast),
                 Step::Stop(stop) => break stop,
             }
         };
@@ -324,49 +320,40 @@ impl Gossip {
             Stop::Refused(error) => return self.exchange_failed(merge.give_up(), &error),
             Stop::End => {}
         }
-        match self.push_pulls.merges.end(merge) {
-            Some(Merged::Peeked(Exchange::Peek(Peek::Stranger), false, hosts)) => {
-                self.strangers.handle_hosts(self.cx.now, hosts);
-            }
-            Some(Merged::Peeked(Exchange::Peek(peek), is_ours, _)) => {
-                self.end_peek(&peek, Some(is_ours));
-            }
-            Some(Merged::Whole(exchange, state)) => {
-                self.cx.counters.push_pulls += 1;
-                let (cx, members) = (&mut self.cx, &self.members);
-                self.push_pulls
-                    .handle_merged(cx, members, &exchange, state.is_join());
-                let join = state.is_join() || matches!(exchange, Exchange::Join(_));
-                let state = state.into_user_state();
-                let unasked = matches!(exchange, Exchange::Answer(_))
-                    && self.push_pulls.needs_proof(&self.cx);
-                if !state.is_empty() {
-                    self.cx.emit(GossipEvent::RemoteState {
-                        state,
-                        join,
-                        unasked,
-                    });
-                }
-                if let Exchange::Join(attempt) = exchange {
-                    let (cx, members) = (&mut self.cx, &self.members);
-                    self.joins.handle_dialled(cx, members, attempt, Ok(()));
-                }
-            }
-            Some(Merged::Peeked(..)) | None => {}
+        if let Some((exchange, state)) = self.push_pulls.merges.end(merge) {
+            self.finish_merge(exchange, state);
         }
     }
 
-    fn merge_node(
-        &mut self,
-        claim: Claim<'_>,
-        own: bool,
-        answered: bool,
-        rebroadcast: Rebroadcast,
-    ) {
+    /// Passes the rest of a merged state to the delegate, and completes the join that it belongs to.
+    fn finish_merge(&mut self, exchange: Exchange, state: PushPull) {
+        self.cx.counters.push_pulls += 1;
+        self.push_pulls.handle_merged(&exchange);
+        let join = state.is_join() || matches!(exchange, Exchange::Join(_));
+        let state = state.into_user_state();
+        let unasked =
+            matches!(exchange, Exchange::Answer(_)) && self.push_pulls.needs_proof(&self.cx);
+        if !state.is_empty() {
+            self.cx.emit(GossipEvent::RemoteState {
+                state,
+                join,
+                unasked,
+            });
+        }
+        if let Exchange::Join(attempt) = exchange {
+            let (cx, members) = (&mut self.cx, &self.members);
+            self.joins.handle_dialled(cx, members, attempt, Ok(()));
+        }
+    }
+
+    fn merge_node(&mut self, listed: Listed<'_>, rebroadcast: Rebroadcast) {
         let me = self.members.name.clone();
-        // It may borrow the name of this node now.
-        let mut claim = claim;
-        let trust = if own { Trust::Own } else { Trust::Hearsay };
+        let mut claim = listed.claim;
+        let trust = if listed.is_authoritative {
+            Trust::Own
+        } else {
+            Trust::Hearsay
+        };
         match claim.state {
             NodeState::Alive => {}
             NodeState::Left => claim.from = claim.node.clone(),
@@ -376,13 +363,16 @@ impl Gossip {
             }
         }
         self.handle_claim(&claim, trust, rebroadcast);
-        if answered {
+        if listed.has_answered {
             self.set_answered(&claim.node);
+        }
+        if let Some(implementation) = listed.implementation {
+            self.members.set_implementation(&claim.node, implementation);
         }
     }
 }
 
-/// What this node says of itself.
+/// This node's own claims.
 impl Gossip {
     /// Changes this node's meta data and broadcasts them, with `token`. Nothing is broadcast if the node has left,
     /// because that would bring it back.
@@ -406,9 +396,9 @@ impl Gossip {
 
     /// Advertises another address from now on.
     ///
-    /// Nodes of this crate accept it once this node answers there and no longer at the old one. memberlist accepts
-    /// another address only from a node that has left, so this node leaves the old one a little later and returns.
-    /// Nodes that have accepted the new address ignore that.
+    /// serfling nodes accept the new address once this node answers there and no longer at the old one. memberlist accepts an
+    /// address change only from a node that has left, so this node then leaves at the old address and returns at the new one.
+    /// Nodes that have already accepted the new address ignore that sequence.
     pub fn set_advertise(&mut self, now: Instant, advertise: SocketAddr) {
         self.cx.now = now;
         if self.members.left || advertise == self.members.advertise {
@@ -423,8 +413,7 @@ impl Gossip {
         self.perform();
     }
 
-    /// Claims to be alive at the former address. Nodes of memberlist accept another one only from a node that has left, and they take
-    /// no leave from one that has failed.
+    /// Claims to be alive at the former address, because memberlist ignores the leave of a node that it considers failed.
     pub(crate) fn claim_former(&mut self) {
         if let Some(former) = self.members.former() {
             let alive = Message::Claim(former).to_bytes();
@@ -441,7 +430,7 @@ impl Gossip {
         }
     }
 
-    /// Goes on when the others have heard the last claim: memberlist handles an alive message first if several arrive together.
+    /// Schedules the next step for when the last claim has spread: memberlist handles an alive message first if several arrive together.
     fn follow_with(&mut self, next: Timer) {
         let heard = self.cx.now + self.cx.timing.gossip_interval * 2;
         self.cx.timers.insert(heard, next);
@@ -450,7 +439,7 @@ impl Gossip {
     /// Returns after it has left the former address.
     pub(crate) fn return_from_former(&mut self) {
         if !self.members.left {
-            // With a higher incarnation, nodes that know the address pass it on once more.
+            // The higher incarnation makes nodes that already know the address rebroadcast it.
             self.members.renew();
             self.broadcast_alive(LOCAL, BroadcastOptions::default());
         }
@@ -463,7 +452,7 @@ impl Gossip {
             return;
         }
         self.probes.cancel(&mut self.cx);
-        self.checks.stop();
+        self.validator.stop(&mut self.cx);
         self.reconnect.stop();
         let incarnation = self.members.leave(now);
         self.cx.counters.dead += 1;
@@ -484,7 +473,7 @@ impl Gossip {
     }
 }
 
-/// What the others are told.
+/// Broadcasts and events.
 impl Gossip {
     fn broadcast_alive(&mut self, id: NodeId, options: BroadcastOptions) {
         if let Some(node) = self.members.get(id) {

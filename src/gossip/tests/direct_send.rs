@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use super::*;
 use crate::gossip::codec::packet::PACKET_BYTES_BUDGET;
 use crate::gossip::dissemination::direct::{HEADER_BYTES, RECEIVERS_MAX};
+use crate::gossip::membership::table::Implementation;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -120,8 +121,9 @@ fn fan_out_to_unverified_members_is_bounded_and_spread_over_iterations() {
             ..alive(&name, 1, 1)
         }));
     }
-    scene.commands();
     scene.send_direct(b"deploy");
+    // Discard the pings that identify the members.
+    scene.commands();
     let mut sent = 0;
     while !scene.gossip.is_flushed(Queue::Events) {
         scene.gossip.handle_timeout(scene.now);

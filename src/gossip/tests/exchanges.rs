@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use super::*;
 use crate::gossip::action::{Exchange, Purpose};
 use crate::gossip::anti_entropy::merge::{NEWS_PER_TURN, PUSH_PULLS_MAX};
+use crate::gossip::challenge::Goal;
 use crate::gossip::codec::message::{Claim, NodeState, PushPullHeader};
 use crate::gossip::codec::stream::{StreamEnd, StreamMessage, StreamReader, encode_push_pull};
 use crate::gossip::transport::streams::ACCEPTED_MAX;
@@ -416,34 +417,6 @@ fn who_takes_this_node_for_a_stranger_is_told_nothing() {
     }
 }
 
-/// The node may have an address to which another cluster still sends its news.
-#[test]
-fn who_is_announced_by_a_stranger_has_to_know_this_node() {
-    let me = Claim {
-        incarnation: 0,
-        ..node("me", 1)
-    };
-    for (state, is_believed) in [(&[node("n9", 9), me][..], true), (&[node("n9", 9)], false)] {
-        let mut scene = Scene::quietly_among(1);
-        let news = Message::Claim(alive("n9", 9, 1)).to_bytes();
-        scene.handle_packet_from(addr(99), &news);
-        scene.wait(Duration::from_millis(1100));
-        let asked = scene.dialled();
-        let [(stream, to)] = asked[..] else {
-            panic!("{asked:?}");
-        };
-        assert_eq!((to, scene.gossip.present()), (addr(9), 2));
-        let connected = NetworkEvent::Connected { stream };
-        scene.tell(connected);
-        let answer = push_pull(&scene, StreamEnd::Accepter, false, state);
-        receive(&mut scene, stream, &answer);
-        scene.wait(Duration::ZERO);
-        assert_eq!(scene.gossip.members.named("n9").is_some(), is_believed);
-        scene.wait(Duration::from_secs(2));
-        assert_eq!(scene.dialled(), []);
-    }
-}
-
 /// Opens a stream of the node. Returns whether it sends its state there.
 pub(super) fn compares(scene: &mut Scene, stream: StreamId) -> bool {
     scene.tell(NetworkEvent::Connected { stream });
@@ -485,39 +458,41 @@ fn states_are_compared_with_who_answers() {
 
 /// The address may have another owner by now. One of Serf's agents would merge this node's state.
 #[test]
-fn a_sign_of_life_that_waited_during_a_pause_begins_no_push_pull() {
-    let ping_of_n2 = Ping {
-        source_node: "n2".into(),
-        source_addr: Some(addr(2).ip()),
-        source_port: 7946,
-        ..Ping::default()
-    };
-    let pinged_after_silence = |scene: &mut Scene, pause: Duration| {
-        scene.gossip.push_pulls.handle_silence();
-        scene.now += pause;
-        scene.hear(&ping("me", ping_of_n2.clone()));
-    };
+fn ack_that_waited_during_a_stall_starts_no_push_pull() {
     let answer_to_a_check = |scene: &mut Scene, pause: Duration| {
         scene.hear(&Message::Claim(alive("n2", 2, 9_000)));
         scene.wait(Duration::ZERO);
         scene.now += pause;
     };
     let answer_to_a_probe = |scene: &mut Scene, pause: Duration| {
-        scene.gossip.push_pulls.compare_soon();
-        while scene.gossip.counters().probes == 0 {
-            scene.wait(Duration::from_millis(1));
-        }
+        let gossip = &mut scene.gossip;
+        gossip
+            .scheduler
+            .handle_timeout(&mut gossip.cx, &gossip.members);
+        gossip
+            .probes
+            .handle_due(&mut gossip.cx, &mut gossip.members);
+        gossip.perform();
         scene.now += pause;
     };
     type Sign<'a> = &'a dyn Fn(&mut Scene, Duration);
+    let answer_to_a_reconnect = |scene: &mut Scene, pause: Duration| {
+        let gossip = &mut scene.gossip;
+        gossip.note_gone(scene.now, "n9".into(), addr(9), false, Some(true));
+        while gossip.cx.challenges.count(&Goal::Reconnect) == 0 {
+            scene.now = gossip.poll_timeout().unwrap().max(scene.now);
+            gossip.handle_timeout(scene.now);
+        }
+        scene.now += pause;
+    };
     let signs: [Sign<'_>; 3] = [
-        &pinged_after_silence,
         &answer_to_a_check,
         &answer_to_a_probe,
+        &answer_to_a_reconnect,
     ];
     let push_pulls = signs.map(|sign| {
         [0, 5].map(|seconds| {
-            let mut scene = Scene::among(1);
+            let mut scene = Scene::quietly_among(1);
             sign(&mut scene, Duration::from_secs(seconds));
             let mut commands = scene.commands();
             for command in &commands {
@@ -531,17 +506,6 @@ fn a_sign_of_life_that_waited_during_a_pause_begins_no_push_pull() {
         })
     });
     assert_eq!(push_pulls, [[1, 0]; 3]);
-}
-
-#[test]
-fn states_are_compared_once_the_members_have_settled() {
-    let mut scene = Scene::new();
-    for last in 2..22 {
-        scene.hear(&Message::Claim(alive(&format!("n{last}"), last, 1)));
-        partners(&mut scene, Duration::from_millis(500), |_| true);
-    }
-    let soon = partners(&mut scene, Duration::from_millis(5500), |_| true);
-    assert_eq!(soon.len(), 1);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Tests of a gossip node: packets, stream events and time go in; packets, streams and events come out.
 
 mod admission;
+mod challenges;
 mod direct_send;
 mod exchanges;
 mod implementations;
@@ -13,6 +14,7 @@ mod remembered;
 mod states;
 mod streams;
 mod unverified;
+mod vectors;
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};

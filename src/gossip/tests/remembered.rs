@@ -99,7 +99,10 @@ fn states_are_compared_with_a_member_that_answers_itself() {
         let (target, seq) = next_probe(&mut scene);
         scene.wait(Duration::from_millis(600));
         scene.dialled();
-        scene.gossip.push_pulls.compare_soon();
+        let gossip = &mut scene.gossip;
+        gossip
+            .scheduler
+            .handle_timeout(&mut gossip.cx, &gossip.members);
         let payload = &Message::Ack(Ack::new(seq, b"")).to_bytes();
         scene.handle_packet_from(from.unwrap_or(target), payload);
         let dialled = scene.dialled();

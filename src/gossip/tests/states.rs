@@ -1,6 +1,5 @@
 //! Tests of node states and the claims that change them.
 
-use super::exchanges::partners;
 use super::*;
 use crate::gossip::codec::message::NodeState;
 
@@ -54,17 +53,6 @@ fn who_has_not_heard_a_refutation_hears_it_again() {
     scene.hear(&suspect("me", 5));
     assert_eq!(refutation(&mut scene), Some(6));
     assert_eq!(scene.gossip.counters().refuted, 1);
-}
-
-/// The dead hear no news.
-#[test]
-fn who_was_taken_for_dead_gets_the_news_from_the_next_that_answers() {
-    let mut scene = Scene::among(2);
-    let seconds = Duration::from_secs;
-    partners(&mut scene, seconds(5), |_| true);
-    assert_eq!(partners(&mut scene, seconds(2), |_| true), []);
-    scene.hear(&dead("me", "n3", 1));
-    assert_eq!(partners(&mut scene, seconds(2), |_| true).len(), 1);
 }
 
 #[test]

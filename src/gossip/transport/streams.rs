@@ -18,6 +18,7 @@ use log::{debug, error};
 use super::deadline::Progress;
 use crate::gossip::action::{Action, Broken, Exchange, Purpose, Received};
 use crate::gossip::codec::envelope::Compression;
+use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::{ErrorMessage, PushPullHeader};
 use crate::gossip::codec::stream::{COMPRESSED_PER_CALL, StreamEnd, StreamMessage, StreamReader};
 use crate::gossip::config::Admission;
@@ -331,9 +332,14 @@ impl Streams {
             return;
         };
         match purpose {
-            Purpose::Exchange(Exchange::First { .. } | Exchange::Peek(_)) => {
+            Purpose::Exchange(Exchange::First { .. }) => {
                 let mut question = Vec::new();
-                PushPullHeader::default().encode(&mut question);
+                // A request without nodes only pulls.
+                let header = PushPullHeader {
+                    extensions: Extensions::EMPTY,
+                    ..PushPullHeader::default()
+                };
+                header.encode(&mut question);
                 self.write(cx, id, &question);
             }
             Purpose::Request => cx.emit(GossipEvent::Request(id, RequestEvent::Connected)),

@@ -123,7 +123,9 @@ impl<C: Cluster> Server<C> {
                 self.run_jobs(now);
             }
         }
-        self.node.handle_ready(now);
+        // Unread clients may have cheap requests, which go before expensive ones.
+        let may_take_long = self.clients.is_pass_complete();
+        self.node.continue_requests(now, may_take_long);
         self.clients.write_rest(self.node.connections_mut());
     }
 
@@ -324,7 +326,7 @@ impl<C: Cluster> Server<C> {
     /// Reads once from every client that has sent something and is to be read from, within the turn's share.
     fn read_clients(&mut self, now: Instant) {
         let mut share = self.node.sessions().clients_share().every(4);
-        for _ in 0..self.clients.readable() {
+        for _ in 0..self.clients.continue_pass() {
             match self
                 .clients
                 .read(self.node.connections_mut(), &mut self.scratch)

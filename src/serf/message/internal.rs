@@ -27,9 +27,6 @@ pub struct NodeKeyRequest<'a> {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct NodeKeyResponse {
-    /// Whether the node keeps its keys in a file. Only agents of this kind say so, to others of this kind.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub kept: Option<bool>,
     /// The node's keys in base64, if they were requested.
     #[serde(serialize_with = "nil_if_empty", deserialize_with = "strings")]
     pub keys: Vec<String>,
@@ -42,6 +39,32 @@ pub struct NodeKeyResponse {
     /// Whether the operation succeeded.
     #[serde(deserialize_with = "or_zero")]
     pub result: bool,
+    /// Whether the node saves its keyring to a file. An extension record, which is only sent to serfling nodes.
+    #[serde(
+        rename = "X",
+        with = "keyring_persisted",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub kept: Option<bool>,
+}
+
+/// The extension records of a [`NodeKeyResponse`].
+mod keyring_persisted {
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    use crate::gossip::codec::extension::{Extensions, RecordType};
+
+    pub(super) fn serialize<S: Serializer>(kept: &Option<bool>, to: S) -> Result<S::Ok, S::Error> {
+        let flag = u8::from(*kept == Some(true));
+        to.serialize_bytes(&[RecordType::KeyringPersisted.into(), 1, flag])
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<Option<bool>, D::Error> {
+        let value = Extensions::deserialize(from)?.get(RecordType::KeyringPersisted);
+        Ok(value.and_then(<[u8]>::first).map(|flag| *flag != 0))
+    }
 }
 
 fn string<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {

@@ -33,7 +33,10 @@ fn intents_are_written_and_read() {
     let (ltime, node, prune) = (200, "a", true);
     for (joins, encoded) in [
         (false, &b"\x01\x82\xa5LTime\xcc\xc8\xa4Node\xa1a"[..]),
-        (true, b"\x01\x83\xa5Joins\xc3\xa5LTime\xcc\xc8\xa4Node\xa1a"),
+        (
+            true,
+            b"\x01\x83\xa5LTime\xcc\xc8\xa4Node\xa1a\xa1X\xa2\x03\x00",
+        ),
     ] {
         let node = node.into();
         let join = JoinMessage { joins, ltime, node };

@@ -12,7 +12,9 @@ use crate::model::MemberStatus;
 use crate::serf::snapshot::LastRun;
 use crate::util::msgpack;
 
-/// Room for the head of the list of remarks, in bytes.
+/// First byte of a payload. The fields are positional to save space, so any change to them needs a new version.
+const VERSION: u8 = 1;
+/// Room for the version and the head of a list, in bytes.
 const LIST_BYTES: usize = 4;
 /// So many remarks about each of several members are told, even if there is no room for others then.
 const BRIEF_REMARKS: usize = 4;
@@ -125,7 +127,7 @@ impl Account {
 
     /// The payload, of at most `room` bytes.
     pub(super) fn encode(self, room: usize) -> Vec<u8> {
-        encoded(&self.cut(room, 0))
+        payload(&self.cut(room, 0))
     }
 
     /// The same without the remarks that do not fit into `room` bytes, but with the first `least` ones.
@@ -174,12 +176,12 @@ impl Account {
             left = rest;
             list.push(item);
         }
-        encoded(&list)
+        payload(&list)
     }
 
     /// Reads the payload of this member's answer about several; none if it is invalid.
     pub(crate) fn decode_all(from: &str, payload: &[u8]) -> Vec<(String, Self)> {
-        let mut all: Vec<(String, Self)> = msgpack::decode(payload).unwrap_or_default();
+        let mut all: Vec<(String, Self)> = decoded(payload).unwrap_or_default();
         for (_, account) in &mut all {
             from.clone_into(&mut account.from);
             account.limit();
@@ -199,10 +201,18 @@ impl Account {
 
     /// Reads the payload of this member's answer; `None` if it is invalid.
     pub(crate) fn decode(from: String, payload: &[u8]) -> Option<Self> {
-        let mut account: Self = msgpack::decode(payload).ok()?;
+        let mut account: Self = decoded(payload)?;
         account.limit();
         Some(Self { from, ..account })
     }
+}
+
+fn payload(data: &impl Serialize) -> Vec<u8> {
+    [&[VERSION][..], &encoded(data)].concat()
+}
+
+fn decoded<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> Option<T> {
+    msgpack::decode(payload.strip_prefix(&[VERSION])?).ok()
 }
 
 /// Plain data in MsgPack, which can't fail.

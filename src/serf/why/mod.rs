@@ -31,27 +31,41 @@ use self::causes::{Verdict, judge};
 use super::context::{Action, Context};
 use super::member_list::{Cause, MemberList};
 use super::message::QueryResponseMessage;
+use crate::gossip::codec::extension::{Extensions, RecordType, push_record};
 use crate::gossip::diagnostics::journal::{Entry, Note, TOGETHER};
 use crate::model::{Member, MemberEventKind, MemberStatus, NodeName, QueryId};
 use crate::util::lossless;
 
 /// The name of the query.
 pub(crate) const PING_QUERY: &str = "_serf_ping";
-/// The payload begins with this, and ends with the name of the member.
-const QUESTION: &[u8] = b"why ";
 /// Most new members say so within this time.
 const JOINS_WITHIN: Duration = Duration::from_secs(3);
 /// Bytes of an answer besides its payload: the length field of a long payload is larger than that of an empty one.
 const OVERHEAD_BYTES: usize = 8;
 
-/// The payload that asks why the member of this name is in trouble. Without a name, it asks about all that have failed.
+/// The query payload that requests diagnostics about the member of this name, or about all failed members if the name is empty.
+///
+/// The payload consists of extension records. A name that exceeds one record continues in the next.
 pub(crate) fn question(name: &str) -> Vec<u8> {
-    [QUESTION, &lossless::to_bytes(name)].concat()
+    let mut payload = Vec::new();
+    for part in lossless::to_bytes(name).chunks(u8::MAX.into()) {
+        push_record(&mut payload, RecordType::Diagnose, part);
+    }
+    if payload.is_empty() {
+        push_record(&mut payload, RecordType::Diagnose, &[]);
+    }
+    payload
 }
 
-/// Whether a payload is such a question.
+/// Whether a payload is a [`question`].
 pub(super) fn is_question(payload: &[u8]) -> bool {
-    payload.starts_with(QUESTION)
+    Extensions::new(payload).get(RecordType::Diagnose).is_some()
+}
+
+/// The name in a [`question`]; `None` if the payload is not a question.
+fn subject(payload: &[u8]) -> Option<Vec<u8>> {
+    let parts = Extensions::new(payload).get_all(RecordType::Diagnose);
+    is_question(payload).then(|| parts.flatten().copied().collect())
 }
 
 /// What this node remembers of a member, or of itself.
@@ -162,7 +176,7 @@ pub(super) fn answer_ping(
     payload: &[u8],
 ) -> bool {
     let room = room_of_answer(cx, query);
-    let answer = match payload.strip_prefix(QUESTION) {
+    let answer = match subject(payload).as_deref() {
         Some([]) => Some(accounts_of_failed(cx, members, room)),
         Some(name) => {
             let account = account(cx, members, &lossless::from_bytes(name));

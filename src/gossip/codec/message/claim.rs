@@ -5,13 +5,13 @@ use std::net::{IpAddr, SocketAddr};
 
 use rmp::decode::read_int;
 use serde::de::Error as _;
-use serde::de::value::{self, StrDeserializer};
 use serde::{Deserialize, Deserializer};
 
 use super::{
     MESSAGE_BYTES_MAX, MessageType, NAME_BYTES_MAX, WireError, addr, begin, bytes, fields, name,
     read_addr, write_addr, wrong_length,
 };
+use crate::gossip::codec::extension::{Extensions, RecordType};
 use crate::gossip::diagnostics::journal::Tcp;
 use crate::model::VersionRange;
 use crate::util::lossless;
@@ -73,8 +73,8 @@ pub struct Claim<'a> {
     /// Protocol versions of the node; `None` for very old nodes, which don't send them.
     #[serde(rename = "Vsn", deserialize_with = "versions")]
     pub versions: Option<Versions>,
-    /// Only in suspicions: how far the ping over TCP came, so that all members know why. Serf's agents skip this key.
-    #[serde(deserialize_with = "tcp")]
+    /// Only in suspicions: how the TCP ping ended, so that every member can diagnose the failure. An extension record.
+    #[serde(rename = "X", deserialize_with = "tcp")]
     pub tcp: Tcp,
 }
 
@@ -123,13 +123,13 @@ impl<'a> Claim<'a> {
             NodeState::Dead | NodeState::Left => MessageType::Dead,
         };
         let mut writer = begin(kind, out);
-        let reason = self.tcp.letter().filter(|_| kind == MessageType::Suspect);
+        let reason = self.tcp.code().filter(|_| kind == MessageType::Suspect);
         writer.map(if reason.is_some() { 4 } else { 3 });
         writer.word("From").text(&self.from);
         writer.word("Incarnation").uint(self.incarnation.into());
         writer.word("Node").text(&self.node);
-        if let Some(letter) = reason {
-            writer.word("Tcp").word(letter);
+        if let Some(code) = reason {
+            Extensions::new(&[RecordType::TcpOutcome.into(), 1, code]).write(&mut writer);
         }
     }
 
@@ -258,11 +258,11 @@ impl Versions {
     }
 }
 
-/// A letter that a later version may add says nothing.
+/// Decodes the TCP outcome among the extension records. A code from a later version reads as no outcome.
 fn tcp<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Tcp, D::Error> {
-    let letter: &str = or_zero(deserializer)?;
-    let known = Tcp::deserialize(StrDeserializer::<value::Error>::new(letter));
-    Ok(known.unwrap_or_default())
+    let value = Extensions::deserialize(deserializer)?.get(RecordType::TcpOutcome);
+    let code = value.and_then(<[u8]>::first);
+    Ok(code.map_or(Tcp::Untried, |code| Tcp::from_code(*code)))
 }
 
 fn versions<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Versions>, D::Error> {

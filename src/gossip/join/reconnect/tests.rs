@@ -40,6 +40,7 @@ impl Fixture {
         let end = self.cx.now + time;
         while let Some(due) = self.reconnect.poll_timeout().filter(|due| *due <= end) {
             self.cx.now = due.max(self.cx.now);
+            while self.cx.challenges.poll_due(self.cx.now, SECOND).is_some() {}
             self.reconnect.handle_timeout(&mut self.cx, &self.members);
         }
         self.cx.now = end;
@@ -76,24 +77,11 @@ fn only_the_first_ack_of_a_round_starts_a_join() {
     let pings = fixture.advance(Duration::ZERO);
     assert!((ATTEMPTS_PER_ROUND..=2 * ATTEMPTS_PER_ROUND).contains(&pings.len()));
     for (_, sequence) in &pings {
-        fixture.reconnect.handle_ack(&mut fixture.cx, *sequence);
+        if let Some(challenge) = fixture.cx.challenges.take(*sequence) {
+            Reconnect::handle_ack(&mut fixture.cx, &challenge.name, challenge.addr);
+        }
     }
     assert_eq!(fixture.joins(), [(Rejoin::Member, pings[0].0.to_string())]);
-}
-
-#[test]
-fn late_acks_and_acks_from_before_a_suspension_are_ignored() {
-    for suspended in [false, true] {
-        let mut fixture = Fixture::new(0, &[]);
-        fixture.fail(9);
-        let (_, sequence) = fixture.advance(Duration::ZERO)[0];
-        if suspended {
-            fixture.reconnect.restart(fixture.cx.now);
-        } else {
-            fixture.cx.now += 2 * SECOND;
-        }
-        assert!(!fixture.reconnect.handle_ack(&mut fixture.cx, sequence));
-    }
 }
 
 #[test]

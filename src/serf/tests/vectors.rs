@@ -1,0 +1,38 @@
+//! Checks Serf's extension records against the test vectors in `docs/protocol.md`.
+
+use crate::gossip::codec::extension::test_vector;
+use crate::serf::message::{JoinMessage, NodeKeyResponse};
+use crate::serf::why::question;
+
+#[test]
+fn join_intent_matches_its_vector() {
+    let intent = JoinMessage {
+        ltime: 3,
+        node: "n2".into(),
+        joins: true,
+    };
+    let mut bytes = Vec::new();
+    intent.encode(&mut bytes);
+    assert_eq!(bytes, test_vector("join-intent"));
+    assert_eq!(JoinMessage::decode(&bytes).unwrap(), intent);
+}
+
+#[test]
+fn key_response_matches_its_vector() {
+    let response = NodeKeyResponse {
+        result: true,
+        kept: Some(true),
+        ..NodeKeyResponse::default()
+    };
+    let mut bytes = Vec::new();
+    response.encode(&mut bytes);
+    assert_eq!(bytes, test_vector("key-response"));
+    assert_eq!(NodeKeyResponse::decode(&bytes).unwrap(), response);
+}
+
+#[test]
+fn diagnosis_request_matches_its_vector_and_splits_long_names() {
+    assert_eq!(question("n2"), test_vector("diagnose"));
+    assert_eq!(question(""), [5, 0]);
+    assert_eq!(question(&"x".repeat(256))[257..], [5, 1, b'x']);
+}
