@@ -14,6 +14,7 @@ mod busy;
 mod contacts;
 mod delivery;
 mod disk;
+mod figures;
 mod history;
 mod keyrings;
 mod membership;
