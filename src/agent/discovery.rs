@@ -1,9 +1,8 @@
-//! The agent's discovery (`-discover`): runs [`Mdns`] on the chosen network interface and joins the nodes that it
-//! finds.
+//! mDNS discovery (`-discover`): runs [`Mdns`] on the chosen network interface and joins the nodes that it finds.
 //!
-//! It skips nodes that are already members. It joins only a few of many nodes at once, as these tell of the others;
-//! nodes that are still missing are found again in the next round. So a failed join is repeated, where Serf
-//! tries once. Addresses that don't answer hold up no others: those are tried beside them in the next round.
+//! Each round joins a random sample of the discovered nodes that are not members yet; a few joins reveal the rest of the cluster.
+//! There is no separate retry logic: a node that is still missing is discovered again in the next round, and the rounds back off
+//! exponentially. Serf tries each address only once. Joins run concurrently, so an unresponsive address does not delay the others.
 
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -24,7 +23,7 @@ use crate::reactor::bind::source_ip;
 use crate::reactor::{MulticastInterface, MulticastPort, system_random};
 use crate::serf::Serf;
 
-/// Number of nodes that are joined at once.
+/// Most nodes that one round joins.
 const JOINS_MAX: usize = 16;
 
 /// An error about the chosen or missing interface.
@@ -33,13 +32,13 @@ fn refuse(reason: impl fmt::Display) -> StartError {
     StartError::new(format!("discover: {reason}"), &cause)
 }
 
-/// Where discovery works, and the address that it tells others.
+/// The interface that discovery uses, and the address that it advertises.
 type Place = (MulticastInterface, SocketAddr);
 
 /// An agent's discovery. Its owner passes time and packets to the core.
 pub(super) struct Discovery {
     pub(super) core: Mdns,
-    /// Where it works, and the address that it tells others; `None` while that is impossible.
+    /// `None` while no usable interface exists.
     place: Option<Place>,
     replay: bool,
     /// The joins in progress, with their addresses.
@@ -47,7 +46,7 @@ pub(super) struct Discovery {
 }
 
 impl Discovery {
-    /// Starts discovery if it is configured. `bind` is the bound address of gossip, `local` the announced one. The
+    /// Starts discovery if it is configured. `bind` is the bound address of gossip, `local` the advertised one. The
     /// returned port is for the owner of the loop.
     pub(super) fn open(
         config: &Config,
@@ -73,8 +72,8 @@ impl Discovery {
         Ok(Some((discovery, port)))
     }
 
-    /// Opens the sockets again after a change of the machine's addresses: an interface that was gone is a new one for the
-    /// system, and has left the groups. If the interface or the node's address is another, discovery starts anew.
+    /// Reopens the sockets after the host's addresses have changed, because an interface that disappeared has lost its multicast
+    /// group memberships. If the interface or the advertised address is different, discovery restarts.
     pub(super) fn handle_moved(
         &mut self,
         config: &Config,
@@ -131,9 +130,9 @@ impl Discovery {
             }
         });
         members.extend(self.joining.values().flatten());
-        let strangers = found.into_iter().filter(|addr| !members.contains(addr));
-        // Anybody can invent nodes, so the first ones are no better than others.
-        let chosen = strangers.sample(&mut system_random(), JOINS_MAX);
+        let non_members = found.into_iter().filter(|addr| !members.contains(addr));
+        // Responses can be spoofed, so the earliest ones get no preference.
+        let chosen = non_members.sample(&mut system_random(), JOINS_MAX);
         if chosen.is_empty() {
             return;
         }
@@ -145,7 +144,7 @@ impl Discovery {
         self.joining.insert(operation_id, chosen);
     }
 
-    /// Handles the end of one of the agent's joins.
+    /// Logs the result of a join that discovery started.
     pub(super) fn handle_completed(&mut self, operation_id: OperationId, outcome: &Outcome) {
         if let Outcome::Joined { count, failures } = outcome
             && self.joining.remove(&operation_id).is_some()
@@ -177,7 +176,7 @@ fn open_port(interface: &MulticastInterface) -> Result<MulticastPort, StartError
 }
 
 /// The name of the interface with the address of gossip, or else of the system's default interface for multicast. Without a
-/// default route it is the one with the announced address.
+/// default route it is the one with the advertised address.
 fn likely_interface(bind: &IpAddr, local: SocketAddr) -> Result<String, StartError> {
     let refuse = |reason: String| {
         refuse(format!(

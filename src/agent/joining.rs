@@ -1,11 +1,13 @@
-//! The joins at the agent's start: `-join`, which is tried once, and `-retry-join`, which is repeated until it works.
+//! The agent's startup joins: `-join`, which is tried once, and `-retry-join`, which is repeated until it succeeds.
 //!
-//! Source: hashicorp/serf, `cmd/serf/command/agent/command.go` (`startupJoin`, `retryJoin`). Serf completes
-//! the first join before it serves; this agent serves from the start. It prints the same: the result of the join is
-//! part of the banner, and the log follows after it.
+//! This module implements Serf's observable contract, on which scripts rely: the attempts every `retry_interval`, their log lines, and
+//! the exit after `retry_max_attempts`. It stops at the first success. All other retries of the same addresses follow the backoff
+//! schedule in `gossip::join::reconnect`, which learns from the results of these joins and never duplicates a running attempt.
 //!
-//! `gossip::discovery` retries these addresses too, but at random times. Scripts rely on the attempts here: on their interval,
-//! their number, their log lines and the exit after the last one.
+//! Serf completes the first join before it serves clients, while this agent serves from the start. The output is the same: the result
+//! of the join is part of the banner, and the log follows it.
+//!
+//! Source: hashicorp/serf, `cmd/serf/command/agent/command.go` (`startupJoin`, `retryJoin`).
 
 use std::time::{Duration, Instant};
 
@@ -20,11 +22,11 @@ use crate::model::{JoinFailures, MemberStatus, Operation, OperationId, Outcome};
 const ONLY_SELF: &str =
     "The join reached only this node itself; there are no other live members yet";
 
-/// The joins at the start of an agent.
+/// The state of an agent's startup joins.
 #[derive(Debug, Default)]
 pub(super) struct Joining {
     replay: bool,
-    /// The join of `-join`, which must succeed at once.
+    /// The `-join` operation, which must succeed on the first attempt.
     start: Option<OperationId>,
     retry: Vec<String>,
     retrying: Option<OperationId>,
@@ -54,7 +56,7 @@ impl Joining {
         joining
     }
 
-    /// Completes the banner, unless the first join is still to add its result, and releases the log.
+    /// Completes the banner and releases the log, unless the banner still needs the result of `-join`.
     pub(super) fn tell_started(&self, log: &LogControl) {
         match self.start {
             Some(_) => {
@@ -77,7 +79,7 @@ impl Joining {
         }
     }
 
-    /// Tries again when it is time.
+    /// Starts the next `-retry-join` attempt if it is due.
     pub(super) fn handle_timeout<C: Cluster>(&mut self, now: Instant, cluster: &mut C) {
         if self.retry_at.is_some_and(|at| at <= now) {
             self.retry_at = None;
@@ -138,7 +140,7 @@ impl Joining {
     }
 }
 
-/// Logs the result of a join, like those that clients ask for.
+/// Logs the result of a join, in the same form as for a join that a client requested.
 fn tell(count: usize, failures: Option<&JoinFailures>) {
     if count > 0 {
         info!("agent: joined: {count} nodes");

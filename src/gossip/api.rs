@@ -127,8 +127,8 @@ impl Gossip {
         self.perform();
     }
 
-    /// Looks for a node that is gone until it is back or [forgotten](Self::forget_gone). One that has `left` is only
-    /// remembered. `answered` tells whether it is real; without a value, the members are asked.
+    /// Reconnects to a departed member until it returns or is [forgotten](Self::forget_gone). A member that has `left` is contacted
+    /// only if it is a seed. `answered` states whether the member is verified; `None` takes that from the membership table.
     pub fn note_gone(
         &mut self,
         now: Instant,
@@ -143,7 +143,7 @@ impl Gossip {
             .handle_departed(cx, members, (name, addr), left, answered);
     }
 
-    /// Stops looking for a node that was gone.
+    /// Stops reconnecting to a departed member.
     pub fn forget_gone(&mut self, name: &NodeName) {
         self.reconnect.forget(name);
     }
@@ -298,12 +298,12 @@ impl Gossip {
         Some(Arc::clone(&node.info))
     }
 
-    /// The nodes that this one looks for.
+    /// The departed members that this node tries to reconnect to.
     pub fn gone(&self) -> impl Iterator<Item = &NodeName> {
         self.reconnect.targets()
     }
 
-    /// Where this node looks for one of this name, if it does.
+    /// The last known address of a departed member that this node tries to reconnect to.
     pub fn sought_at(&self, name: &str) -> Option<SocketAddr> {
         self.reconnect.target_addr(name)
     }

@@ -5,7 +5,7 @@
 //! order. Other events pass without delay.
 //!
 //! No member event hides another: a member that joins and changes its tags within a window causes `member-join` and then
-//! `member-update`. Only a change that is undone within the window is not told, such as a failure of a second. The table in
+//! `member-update`. Only a change that is undone within the window is suppressed, such as a one-second failure. The table in
 //! the tests has every pair. Events about different addresses of one member are never merged: a join at a new address first
 //! flushes the window, so handlers see the departure from the old address before the arrival.
 //!
@@ -110,7 +110,7 @@ impl Changes {
         }
     }
 
-    /// Whether the member is there in the end, or how it went.
+    /// The member's final state in the window: `Join` if it is present, or the kind of its departure.
     const fn result(&self) -> MemberEventKind {
         match self {
             Self { reaped: true, .. } => MemberEventKind::Reap,
@@ -135,16 +135,16 @@ impl Changes {
         }
     }
 
-    /// Whether to emit an event of this kind, if `told` is the [result](Self::result) so far.
-    fn tells(&self, kind: MemberEventKind, told: Option<MemberEventKind>) -> bool {
+    /// Whether to emit an event of this kind, if `reported` is the [result](Self::result) so far.
+    fn should_emit(&self, kind: MemberEventKind, reported: Option<MemberEventKind>) -> bool {
         use MemberEventKind::{Failed, Join, Leave, Reap, Update};
 
-        let (is_present, was_present) = (self.result() == Join, told == Some(Join));
-        // No client has heard of a member that came and was removed.
-        if told.is_none() && self.reaped {
+        let (is_present, was_present) = (self.result() == Join, reported == Some(Join));
+        // The member joined and was removed before any client heard of it.
+        if reported.is_none() && self.reaped {
             return false;
         }
-        let joins = self.joined && !was_present && (is_present || told.is_none());
+        let joins = self.joined && !was_present && (is_present || reported.is_none());
         match kind {
             Join => joins,
             // A member may come back with other tags.
@@ -152,8 +152,8 @@ impl Changes {
                 let is_changed = self.updated || self.joined && *self.first != *self.latest;
                 is_changed && was_present || self.updated && joins
             }
-            Failed => self.failed && told != Some(Failed),
-            Leave => self.left && told != Some(Leave),
+            Failed => self.failed && reported != Some(Failed),
+            Leave => self.left && reported != Some(Leave),
             Reap => self.reaped,
         }
     }
@@ -165,8 +165,8 @@ pub struct Coalescer {
     member_window: Window,
     /// What happened to each member since the window opened.
     members: BTreeMap<NodeName, Changes>,
-    /// Whether each member is there or how it went, as the emitted events say: the kind of the last one that was no update.
-    told: NameMap<MemberEventKind>,
+    /// The kind of the last emitted event for each member, not counting updates.
+    reported: NameMap<MemberEventKind>,
     user_window: Window,
     /// The latest events by name: all that share the highest Lamport time.
     users: BTreeMap<String, Vec<UserEvent>>,
@@ -194,7 +194,7 @@ impl Coalescer {
         Self {
             member_window: window,
             members: BTreeMap::new(),
-            told: NameMap::default(),
+            reported: NameMap::default(),
             user_window: window,
             users: BTreeMap::new(),
             users_bytes: 0,
@@ -291,12 +291,12 @@ impl Coalescer {
     fn emit_members(&mut self) {
         let mut by_kind = ORDER.map(|kind| (kind, Vec::new()));
         for (name, changes) in std::mem::take(&mut self.members) {
-            let told = match changes.result() {
-                MemberEventKind::Reap => self.told.remove(&name),
-                result => self.told.insert(&name, result),
+            let reported = match changes.result() {
+                MemberEventKind::Reap => self.reported.remove(&name),
+                result => self.reported.insert(&name, result),
             };
             for (kind, members) in &mut by_kind {
-                if changes.tells(*kind, told) {
+                if changes.should_emit(*kind, reported) {
                     members.push(changes.member_at(*kind));
                 }
             }
@@ -363,7 +363,7 @@ mod tests {
             let reaped = member(MemberEventKind::Reap, &number.to_string());
             coalescer.handle_event(start, reaped);
         }
-        assert!(coalescer.told.is_empty());
+        assert!(coalescer.reported.is_empty());
         coalescer.poll();
         for number in 0..1000u32 {
             let mut event = user(7, "large", true);

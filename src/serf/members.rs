@@ -1,6 +1,7 @@
-//! Members: nodes that gossip reports, their intents to join and leave, and the nodes that this one knew before its start.
+//! Applies membership changes and join and leave intents to the [`MemberList`], and acts on the resulting events.
 //!
-//! [`Members`] tells gossip which nodes to look for, and the log what has happened.
+//! [`Members`] logs each event and keeps gossip's reconnect targets up to date: failed members, and nodes from the snapshot that have
+//! not rejoined ("missing" nodes).
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -16,14 +17,14 @@ use crate::model::{Member, MemberEvent, MemberEventKind, MemberStatus, NodeInfo,
 
 /// Time between checks for members to reap.
 pub(super) const REAP_INTERVAL: Duration = Duration::from_secs(15);
-/// Time until the next members are removed if many are to be: the others have their turn.
+/// Delay between batches when many members are reaped, which lets other work run.
 const REAP_NEXT: Duration = Duration::from_millis(1);
-/// A removed member that may have been alive is asked after this time, when it has had time to leave.
+/// A pruned member that may still be alive is pinged after this delay, which is long enough for a graceful leave.
 const LEAVE_TAKES: Duration = Duration::from_secs(10);
-/// Fewer failed members are no outage: in a cluster of two, one node is half.
+/// Fewest failed members that count as an outage. In a cluster of two, a single failure is already half.
 const OUTAGE_MIN: usize = 2;
 
-/// After this time most nodes of the snapshot are back. The others are logged.
+/// Nodes from the snapshot that have not rejoined after this time are logged.
 pub(super) const MISSING_AFTER: Duration = Duration::from_secs(10);
 
 /// The member list, and what follows from its changes.
@@ -34,7 +35,7 @@ pub(super) struct Members {
 }
 
 impl Members {
-    /// Begins with the list of a node that starts now.
+    /// Wraps the member list of a node that has just started.
     pub(super) const fn new(list: MemberList) -> Self {
         Self {
             list,
@@ -62,7 +63,7 @@ impl Members {
         }
     }
 
-    /// Handles the first answer of a node.
+    /// Handles the first ack from a node.
     pub(super) fn handle_verified(&mut self, cx: &Context, name: &str) {
         if self.list.remove_tombstone(name) {
             self.readmit(cx, name);
@@ -78,7 +79,7 @@ impl Members {
         }
     }
 
-    /// Removes members that have been gone for long.
+    /// Removes members whose reconnect or tombstone timeout has expired.
     pub(super) fn reap(&mut self, cx: &mut Context) {
         let more = self.list.reap(cx.now, &cx.config);
         let wait = if more { REAP_NEXT } else { REAP_INTERVAL };
@@ -86,7 +87,7 @@ impl Members {
         self.forget_missing(cx);
     }
 
-    /// Returns the next member event, after gossip and the log have been told of it.
+    /// Returns the next member event, after logging it and updating the reconnect targets.
     pub(super) fn poll_event(&mut self, cx: &mut Context) -> Option<MemberEvent> {
         let (event, cause) = self.list.poll_event()?;
         for member in &event.members {
@@ -96,13 +97,13 @@ impl Members {
             }
             self.log_event(cx, event.kind, member, cause);
             if (event.kind, cause) != (MemberEventKind::Failed, Cause::Moved) {
-                note_contact(cx, event.kind, member);
+                update_reconnect_targets(cx, event.kind, member);
             }
             if event.kind == MemberEventKind::Reap
                 && cause == Cause::Forced
                 && !self.list.was_pruned_alive(&member.name)
             {
-                // It may be alive, and have missed that it was to leave.
+                // The member may be alive and have missed the leave intent.
                 cx.gossip.verify(cx.now + LEAVE_TAKES, &member.name);
             }
         }
@@ -126,7 +127,7 @@ impl Members {
             MemberEventKind::Leave => info!("serf: EventMemberLeave: {name} {addr}"),
             MemberEventKind::Failed => {
                 info!("serf: EventMemberFailed: {name} {addr}");
-                // Scripts take the last word of the line above.
+                // The cause gets its own line, because scripts parse the last word of the line above.
                 if let Some(verdict) = why::own_verdict(cx, &self.list, name) {
                     info!("serf: {name} has failed: {verdict}");
                 }
@@ -216,13 +217,12 @@ impl Members {
         cx.act(Action::Announce(message));
     }
 
-    /// Nodes of the snapshot that are no members yet.
+    /// Nodes from the snapshot that have not rejoined.
     pub(super) fn missing<'a>(&'a self, cx: &'a Context) -> impl Iterator<Item = &'a NodeName> {
         self.list.missing(cx.gossip.gone())
     }
 
-    /// Handles that a node leaves or is removed. If it was known before this node started, and has not come back, nobody looks
-    /// for it any more.
+    /// Stops reconnecting to a missing node that has left or was removed, and drops it from the snapshot.
     fn remove_missing(&self, cx: &mut Context, node: &str) {
         if self.list.get(node).is_none() && cx.gossip.sought_at(node).is_some() {
             info!("serf: {node} had not rejoined, and was removed");
@@ -260,8 +260,8 @@ pub(super) const fn alive(node: Arc<NodeInfo>) -> Member {
     Member::new(node, MemberStatus::Alive)
 }
 
-/// Tells gossip which nodes to look for.
-fn note_contact(cx: &mut Context, kind: MemberEventKind, member: &Member) {
+/// Updates gossip's reconnect targets for a member event.
+fn update_reconnect_targets(cx: &mut Context, kind: MemberEventKind, member: &Member) {
     let now = cx.now;
     let name = member.name.clone();
     let addr = member.socket_addr();

@@ -1,12 +1,13 @@
-//! Joins: resolves the given addresses, dials them, and does a push/pull with each node that answers.
+//! Joins: resolves the given entries, and performs a push/pull with each address that responds.
 //!
-//! A join has one attempt per IP address, and a host name can resolve to several. Attempts run concurrently, up to a limit, so
-//! a few addresses that don't answer delay nothing. Source: hashicorp/memberlist, `memberlist.go` (`Join`, `resolveAddr`),
-//! which tries all addresses sequentially.
+//! A join makes one attempt per IP address, and a host name can resolve to several. Attempts run concurrently, up to a limit, so a few
+//! unresponsive addresses do not delay the rest. memberlist tries them sequentially (`memberlist.go`, `Join` and `resolveAddr`).
 //!
-//! No join can block another: clients' joins take turns, and so do this node's own, and each has a share of the attempts.
-//! Each join resolves one name at a time, because a lookup by the system's resolver can't be cancelled. One resolver
-//! thread is always left for this node's own joins.
+//! Joins cannot starve each other. Joins requested by clients and this node's own joins use separate pools of attempts and lookups, and
+//! the joins within a pool are served round-robin. A join resolves one name at a time, because a lookup in the system resolver cannot
+//! be canceled.
+//!
+//! This module runs a join once. [`reconnect`] decides when to try again.
 
 pub(crate) mod greeting;
 pub(crate) mod proofs;
@@ -27,10 +28,11 @@ use crate::gossip::timing::Timer;
 use crate::model::{JoinAddress, NetworkCommand, StreamId};
 use crate::util::timer_wheel::TimerKey;
 
-/// Most attempts of one join at once, and the number that the joins of a pool share. Each has at least one.
+/// Most concurrent attempts of one join.
 const PER_JOIN_MAX: usize = 16;
+/// Concurrent attempts that are divided among the joins of a pool. Every join gets at least one.
 const SHARED: usize = 48;
-/// Most attempts of a pool at once.
+/// Most concurrent attempts in a pool.
 const RUNNING_MAX: usize = 192;
 /// Most concurrent lookups for clients, including abandoned ones, and for this node's own joins.
 const LOOKUPS_MAX: [usize; 2] = [3, 16];
@@ -52,16 +54,16 @@ struct Join {
     rejoin: Option<Rejoin>,
     /// The result for each entry so far. Not collected for a client's join, which may have thousands of entries.
     entries: Vec<JoinEntry>,
-    /// Addresses that were not tried yet. Those that are no names come first.
+    /// Attempts that have not started. IP addresses come before host names.
     rest: VecDeque<Attempt>,
     /// Number of running attempts.
     running: usize,
-    /// Number of its latest attempt. Before the first, that of the next attempt of any join.
+    /// The round-robin position: the number of the latest attempt, or of the next attempt of any join if there was none yet.
     latest: u64,
     /// Whether a lookup is running.
-    looks_up: bool,
+    is_resolving: bool,
     count: usize,
-    /// Errors, with the indices of the given addresses.
+    /// Errors, each with the index of its entry.
     failures: Vec<(usize, String)>,
 }
 
@@ -85,15 +87,15 @@ impl Join {
 
 struct Attempt {
     join: u64,
-    /// Index of its address in the join.
+    /// Index of the attempt's entry in the join.
     place: usize,
-    /// The address as given by the caller.
+    /// The entry as given by the caller.
     text: String,
     address: JoinAddress,
-    dialled: Option<SocketAddr>,
+    dialed: Option<SocketAddr>,
     /// The stream to the address that is being tried.
     stream: Option<StreamId>,
-    /// The IP address to dial. It is unknown before a lookup, and taken when it is dialled.
+    /// The IP address to dial. `None` before the lookup, and again after dialing.
     ip: Option<IpAddr>,
     /// The timeout of the lookup, while it runs.
     timer: Option<TimerKey>,
@@ -112,7 +114,7 @@ impl Attempt {
             place,
             text,
             address,
-            dialled: None,
+            dialed: None,
             stream: None,
             ip,
             timer: None,
@@ -120,7 +122,7 @@ impl Attempt {
     }
 
     /// An attempt for another address of the same name.
-    fn beside(&self, ip: IpAddr) -> Self {
+    fn for_address(&self, ip: IpAddr) -> Self {
         Self::new(
             self.join,
             self.place,
@@ -138,7 +140,7 @@ pub(crate) struct Joins {
     next_attempt: u64,
     joins: BTreeMap<u64, Join>,
     running: HashMap<u64, Attempt>,
-    /// Attempts that can dial, or end.
+    /// Attempts that are ready to dial or to finish.
     ready: VecDeque<u64>,
     /// Lookups that have not returned, with their pools.
     lookups: HashMap<u64, usize>,
@@ -164,7 +166,7 @@ impl Joins {
         let Some(attempt) = self.running.get(&attempt) else {
             return;
         };
-        let text = match attempt.dialled {
+        let text = match attempt.dialed {
             Some(to) => format!("Failed to join {}: {error}", to.ip()),
             None => format!("Failed to resolve {}: {error}", attempt.text),
         };
@@ -197,7 +199,7 @@ impl Joins {
                 Ok(address) => {
                     let ips = address.ips();
                     let attempt = Attempt::new(number, place, text.clone(), address, None);
-                    rest.extend(ips.iter().map(|ip| attempt.beside(*ip)));
+                    rest.extend(ips.iter().map(|ip| attempt.for_address(*ip)));
                     rest.extend(ips.is_empty().then_some(attempt));
                 }
                 Err(error) => failures.push((place, error.to_string())),
@@ -221,7 +223,7 @@ impl Joins {
             rest: rest.into(),
             running: 0,
             latest: self.next_attempt,
-            looks_up: false,
+            is_resolving: false,
             count: 0,
             failures,
         };
@@ -231,10 +233,10 @@ impl Joins {
         number
     }
 
-    /// Cancels a join and its attempts. It has no result.
+    /// Cancels a join and its attempts without reporting a result.
     pub(crate) fn cancel(&mut self, cx: &mut Context, members: &Members, join: u64) {
-        let is_its = |_: &u64, attempt: &mut Attempt| attempt.join == join;
-        let attempts: Vec<_> = self.running.extract_if(is_its).collect();
+        let belongs_to_join = |_: &u64, attempt: &mut Attempt| attempt.join == join;
+        let attempts: Vec<_> = self.running.extract_if(belongs_to_join).collect();
         for (number, attempt) in attempts {
             if let Some(timer) = attempt.timer {
                 cx.timers.cancel(timer);
@@ -258,12 +260,12 @@ impl Joins {
         }
     }
 
-    /// Whether attempts are ready that had to wait for the next turn.
+    /// Whether ready attempts were deferred to the next event loop iteration.
     pub(crate) fn has_work(&self) -> bool {
         !self.ready.is_empty()
     }
 
-    /// Starts attempts while there is room, and goes on with those that are ready, within the share of the turn. Each takes a look at
+    /// Starts attempts while there is capacity, and advances the ready ones. Yields when the time slice ends, because each step scans
     /// all joins.
     pub(crate) fn go_on(&mut self, cx: &mut Context, members: &Members) {
         let mut share = cx.share();
@@ -279,7 +281,7 @@ impl Joins {
         }
     }
 
-    /// Starts attempts of a pool while there is room. Its joins take turns: the one that has waited longest is next.
+    /// Starts attempts while the pool has capacity, beginning with the join that has waited longest.
     fn start_attempts(&mut self, cx: &mut Context, pool: usize) {
         let joins = self.joins.values().filter(|join| join.pool == pool);
         let (count, mut running) = joins.fold((0, 0), |(count, running), join| {
@@ -292,7 +294,8 @@ impl Joins {
             let can_start = |join: &&mut Join| {
                 let next = join.rest.front();
                 // An IP address needs no lookup.
-                let is_ready = |next: &Attempt| next.ip.is_some() || may_look_up && !join.looks_up;
+                let is_ready =
+                    |next: &Attempt| next.ip.is_some() || may_look_up && !join.is_resolving;
                 join.pool == pool && join.running < share && next.is_some_and(is_ready)
             };
             let joins = self.joins.values_mut().filter(can_start);
@@ -302,14 +305,14 @@ impl Joins {
             let Some(mut attempt) = join.rest.pop_front() else {
                 return;
             };
-            let looks_up = attempt.ip.is_none();
+            let is_resolving = attempt.ip.is_none();
             let request = self.next_attempt;
             self.next_attempt += 1;
             running += 1;
             join.running += 1;
             join.latest = request;
-            join.looks_up |= looks_up;
-            if looks_up {
+            join.is_resolving |= is_resolving;
+            if is_resolving {
                 self.lookups.insert(request, pool);
                 let until = cx.now + cx.timing.stream_timeout;
                 attempt.timer = Some(cx.timers.insert(until, Timer::Resolve(request)));
@@ -322,7 +325,7 @@ impl Joins {
         }
     }
 
-    /// Handles the result of a lookup. `None` means that it takes too long: the result may still come.
+    /// Handles the result of a lookup. `None` means that the lookup timed out; its result may still arrive.
     pub(crate) fn handle_resolved(
         &mut self,
         cx: &mut Context,
@@ -346,12 +349,12 @@ impl Joins {
                 Ok(addresses) => {
                     let mut addresses = addresses.into_iter();
                     attempt.ip = addresses.next();
-                    others.extend(addresses.map(|ip| attempt.beside(ip)));
+                    others.extend(addresses.map(|ip| attempt.for_address(ip)));
                 }
                 Err(error) => self.note_failure(number, &error),
             }
             if let Some(join) = self.joins.get_mut(&join) {
-                join.looks_up = false;
+                join.is_resolving = false;
                 for other in others.into_iter().rev() {
                     join.rest.push_front(other);
                 }
@@ -361,7 +364,7 @@ impl Joins {
         self.go_on(cx, members);
     }
 
-    /// Dials the address of an attempt, or ends it if that is done.
+    /// Dials the address of an attempt, or finishes the attempt if there is nothing left to dial.
     fn dial(&mut self, cx: &mut Context, members: &Members, number: u64) {
         let Some(attempt) = self.running.get_mut(&number) else {
             return;
@@ -377,7 +380,7 @@ impl Joins {
             return self.end_if_done(cx, ended);
         };
         let to = SocketAddr::new(ip, attempt.address.port);
-        attempt.dialled = Some(to);
+        attempt.dialed = Some(to);
         if join.is_some_and(|join| !join.admit(members, attempt.place, to)) {
             return self.ready.push_back(number);
         }
@@ -389,14 +392,14 @@ impl Joins {
         attempt.stream = Some(cx.open(to, Purpose::Exchange(Exchange::Join(number))));
     }
 
-    /// Handles that the node that is being tried has proved that it speaks now: its push/pull begins on this stream.
+    /// Records the stream for an attempt's push/pull, which starts after the peer has answered the nonce challenge.
     pub(crate) fn handle_proved(&mut self, number: u64, stream: StreamId) {
         if let Some(attempt) = self.running.get_mut(&number) {
             attempt.stream = Some(stream);
         }
     }
 
-    /// Handles the end of a push/pull for a join.
+    /// Handles the result of an attempt's push/pull.
     pub(crate) fn handle_dialled(
         &mut self,
         cx: &mut Context,
@@ -412,7 +415,7 @@ impl Joins {
                 {
                     join.count += 1;
                     if let Some(entry) = join.entries.get_mut(attempt.place) {
-                        entry.joined.extend(attempt.dialled);
+                        entry.joined.extend(attempt.dialed);
                     }
                 }
             }
