@@ -115,11 +115,6 @@ impl Gossip {
         join
     }
 
-    /// Whether a join is in progress: one that was requested with [`Self::join`], or a reconnect attempt.
-    pub fn is_joining(&self) -> bool {
-        self.joins.len() > 0
-    }
-
     /// Cancels a join and its attempts. No event follows.
     pub fn cancel_join(&mut self, now: Instant, join: u64) {
         self.cx.now = now;

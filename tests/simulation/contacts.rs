@@ -129,14 +129,14 @@ fn a_seed_may_stand_for_several_nodes() {
             // A load balancer that has led to a member is retried only if a label or a key identifies the cluster.
             let label = Label::new(if balanced { "production" } else { "" }).unwrap();
             start(&mut world, node, &[seeds], |config| {
-                config.gossip.envelope.label = label
+                config.gossip.envelope.label = label;
             });
         }
         world.run(60 * SECOND);
         assert_eq!((world.status(0, 2), world.status(2, 0)), (None, None));
         world.network.heal();
-        // The balancer may well lead a node to itself.
-        let took = world.run_until(120 * SECOND, World::converged);
+        // Attempts are up to 30 s apart by now, and the balancer may lead a node to itself or to its own half.
+        let took = world.run_until(300 * SECOND, World::converged);
         println!("{seeds}: the nodes were one cluster {took:?} after the network was whole");
         let before = world.accepted;
         world.run(300 * SECOND);

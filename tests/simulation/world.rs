@@ -273,7 +273,9 @@ impl World {
 
     fn node_at(&self, to: SocketAddr) -> Option<usize> {
         if let Some((_, nodes)) = self.balancer.as_ref().filter(|(addr, _)| *addr == to) {
-            return Some(nodes[self.accepted as usize % nodes.len()]);
+            // Round-robin could fall into step with periodic streams and always lead a node to itself, so the choice is hashed.
+            let hash = (self.accepted + self.packets).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+            return Some(nodes[hash as usize % nodes.len()]);
         }
         if let Some((node, _)) = self.placed.iter().find(|(_, addr)| **addr == to) {
             return Some(*node);
