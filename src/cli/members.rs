@@ -24,6 +24,7 @@ use crate::agent::config::format_duration;
 use crate::agent::handlers::tags;
 use crate::client::{Client, Stats};
 use crate::model::{Member, MemberStatus, Tags};
+use crate::util::sort;
 
 /// Moves the cursor to the corner of the screen and clears it.
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
@@ -248,7 +249,7 @@ fn watch(arguments: &Arguments, listing: &Listing<'_>) -> Result {
     let mut shown = None;
     loop {
         let mut members = listing.members(&mut client)?;
-        members.sort_by(|a, b| a.name.cmp(&b.name));
+        sort::by(&mut members, |a, b| a.name.cmp(&b.name));
         let output = listing.show(&members, &HashMap::new())?;
         if shown.as_ref() != Some(&output) {
             let before = match listing.format {

@@ -4,6 +4,7 @@ use std::sync::LazyLock;
 
 use super::texts::fill;
 use crate::agent::config::{KEY_GROUPS, Key, ValueKind};
+use crate::util::sort;
 
 /// Maximum width of a help line, in characters. A single long word can exceed it.
 const WIDTH: usize = 80;
@@ -156,7 +157,7 @@ impl CommandSpec {
                 flags.extract_if(.., is_used).collect::<Vec<_>>()
             });
             let mut most_used: Vec<_> = flags.collect();
-            most_used.sort_by_key(place);
+            sort::by_key(&mut most_used, place);
             groups.insert(0, ("Common flags", most_used));
         }
         groups.retain(|(_, flags)| !flags.is_empty());

@@ -48,8 +48,8 @@ impl Tags {
         };
         let tags: BTreeMap<Text<'_>, Text<'_>> =
             msgpack::decode(map).map_err(|error| TagsError(error.to_string()))?;
-        let tags = tags.into_iter();
-        Ok(tags.map(|(key, value)| (key.0, value.0)).collect())
+        let mut pairs = tags.iter().map(|(key, value)| (&**key, &**value));
+        Ok(Self::pack(&mut pairs))
     }
 
     /// These tags as a node's metadata in gossip.
@@ -79,12 +79,14 @@ impl Tags {
         removed: impl IntoIterator<Item = &'a str>,
         set: impl IntoIterator<Item = (&'a str, &'a str)>,
     ) -> Self {
-        let mut tags: BTreeMap<&str, &str> = self.iter().collect();
+        // Unlike `collect`, `extend` does not instantiate a sort for every caller.
+        let mut tags = BTreeMap::new();
+        tags.extend(self.iter());
         for key in removed {
             tags.remove(key);
         }
         tags.extend(set);
-        Self::pack(&tags)
+        Self::pack(&mut tags.into_iter())
     }
 
     /// Sets a tag. To set many at once, use [`changed`](Self::changed).
@@ -116,14 +118,9 @@ impl Tags {
         self.0.is_none()
     }
 
-    fn pack<K: AsRef<str>, V: AsRef<str>>(tags: &BTreeMap<K, V>) -> Self {
-        if tags.is_empty() {
-            return Self(None);
-        }
-        let pairs = tags
-            .iter()
-            .map(|(key, value)| (key.as_ref().as_bytes(), value.as_ref().as_bytes()));
-        Self(Some(encode(pairs)))
+    /// Encodes pairs that are sorted by key and have no duplicates.
+    fn pack<'a>(pairs: &mut dyn ExactSizeIterator<Item = (&'a str, &'a str)>) -> Self {
+        Self((pairs.len() > 0).then(|| encode(pairs)))
     }
 }
 
@@ -157,7 +154,9 @@ impl Serialize for Tags {
 
 impl<'de> Deserialize<'de> for Tags {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        BTreeMap::<String, String>::deserialize(deserializer).map(|tags| Self::pack(&tags))
+        let tags = BTreeMap::<String, String>::deserialize(deserializer)?;
+        let mut pairs = tags.iter().map(|(key, value)| (&**key, &**value));
+        Ok(Self::pack(&mut pairs))
     }
 }
 
@@ -169,7 +168,12 @@ impl fmt::Debug for Tags {
 
 impl<K: AsRef<str> + Ord, V: AsRef<str>> FromIterator<(K, V)> for Tags {
     fn from_iter<I: IntoIterator<Item = (K, V)>>(pairs: I) -> Self {
-        Self::pack(&pairs.into_iter().collect::<BTreeMap<K, V>>())
+        // All key and value types share the one map of `&str` in `changed`.
+        let pairs: Vec<(K, V)> = pairs.into_iter().collect();
+        let pairs = pairs
+            .iter()
+            .map(|(key, value)| (key.as_ref(), value.as_ref()));
+        Self::new().changed([], pairs)
     }
 }
 

@@ -19,6 +19,7 @@ use crate::model::{
     check_delay,
 };
 use crate::name_map::NameMap;
+use crate::util::sort;
 
 /// Both windows close early at this many members,
 const MEMBERS_MAX: usize = 1024;
@@ -269,7 +270,7 @@ impl Coalescer {
             self.users_bytes = 0;
             let events = std::mem::take(&mut self.users).into_values().flatten();
             let mut events: Vec<UserEvent> = events.collect();
-            events.sort_by_key(|event| event.ltime);
+            sort::by_key(&mut events, |event| event.ltime);
             self.ready.extend(events.into_iter().map(Event::User));
         }
     }

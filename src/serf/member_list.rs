@@ -157,6 +157,8 @@ pub struct MemberList {
     members: BTreeMap<NodeName, MemberState>,
     /// By the hash of the name, as any machine can invent long names.
     traces: HashMap<u64, Trace>,
+    /// [`TRACES_MIN`], or less under a small memory budget.
+    traces_min: usize,
     hasher: RandomState,
     /// The members' Lamport clock.
     pub clock: LamportClock,
@@ -178,6 +180,7 @@ impl MemberList {
             leaves: false,
             members: BTreeMap::new(),
             traces: HashMap::new(),
+            traces_min: TRACES_MIN,
             hasher: RandomState::new(),
             clock: LamportClock::default(),
             failed: 0,
@@ -519,8 +522,13 @@ impl MemberList {
         IntentReaction::PassOn
     }
 
+    /// Lowers the limit of remembered intents and tombstones to `entries`.
+    pub fn limit_traces(&mut self, entries: usize) {
+        self.traces_min = entries.min(TRACES_MIN);
+    }
+
     fn has_room(&self) -> bool {
-        self.traces.len() < TRACES_MIN.max(2 * self.members.len())
+        self.traces.len() < self.traces_min.max(2 * self.members.len())
     }
 
     fn add(&mut self, now: Instant, member: Member, status_ltime: u64, leaves: bool) {

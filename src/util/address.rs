@@ -172,7 +172,7 @@ impl AddrParts {
         }
         let found = (self.host.as_str(), self.port).to_socket_addrs()?;
         let mut found: Vec<_> = found.collect();
-        found.sort_by_key(|address| !address.is_ipv4());
+        super::sort::by_key(&mut found, |address| !address.is_ipv4());
         Ok(found)
     }
 }

@@ -6,6 +6,7 @@ pub(crate) mod backoff;
 pub(crate) mod keepalive;
 pub(crate) mod printable;
 pub(crate) mod queue;
+pub(crate) mod sort;
 pub(crate) mod token_bucket;
 
 // The crate's root re-exports these for embedders.

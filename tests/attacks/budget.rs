@@ -97,7 +97,6 @@ fn streams_without_the_key_are_shed() {
 }
 
 #[test]
-#[ignore = "needs the gossip queues to follow the budget"]
 fn burst_with_a_slow_handler_and_a_stalled_client_is_shed() {
     let mut host = SmallHost::start(8 * MIB, true, &["-event-handler=user=exec sleep 60"]);
     let mut subscribe = request("handshake", 0, Some(&map([("Version", 1.into())])));

@@ -166,7 +166,7 @@ fn suspicions(peer: &Agent) -> usize {
 }
 
 /// Whether the agent's process runs. A process that has ended but was not waited for has no memory.
-fn lives(agent: &Agent) -> bool {
+pub(crate) fn lives(agent: &Agent) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{}/status", agent.child.id()));
     status.is_ok_and(|status| status.contains("VmRSS"))
 }

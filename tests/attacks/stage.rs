@@ -170,6 +170,7 @@ impl Stage {
             if self.socket.recv(&mut buffer).is_ok() {
                 return;
             }
+            assert!(crate::case::lives(&self.victim), "the agent has exited");
         }
     }
 

@@ -28,6 +28,7 @@ use super::{Key, Report, Settings, ValueKind, keys};
 use crate::agent::StartError;
 use crate::node::files::regular_file;
 use crate::util::lossless;
+use crate::util::sort;
 
 /// The environment variable that holds systemd's credentials directory.
 const COPIES: &str = "CREDENTIALS_DIRECTORY";
@@ -262,7 +263,7 @@ impl Settings {
                 });
             }
         }
-        mistakes.sort_by_key(|(line, _)| *line);
+        sort::by_key(&mut mistakes, |(line, _)| *line);
         let errors = mistakes.into_iter().map(|(line, message)| {
             StartError::wrong(format!("{}:{line}: {message}", path.display()))
         });

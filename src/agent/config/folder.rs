@@ -8,6 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::Settings;
+use crate::util::sort;
 
 /// The entries of a directory, sorted by name.
 #[derive(Debug, Default)]
@@ -24,7 +25,7 @@ impl Entries {
         let mut paths = entries.collect::<io::Result<Vec<_>>>()?;
         // Skip Emacs lock files.
         paths.retain(|path| !name_of(path).starts_with(b".#"));
-        paths.sort_unstable();
+        sort::by(&mut paths, Ord::cmp);
         // Follow links: mounted configuration often consists of links to files, next to links to directories.
         let is_read = |path: &PathBuf| name_of(path).ends_with(b".json") && !path.is_dir();
         let (read, mut others): (Vec<_>, Vec<_>) = paths.into_iter().partition(is_read);

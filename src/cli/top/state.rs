@@ -15,6 +15,7 @@ use crate::cli::members;
 use crate::cli::output::some_names;
 use crate::client::{Stats, StreamEvent};
 use crate::model::{Coordinate, Member, MemberEventKind, MemberStatus, NodeName};
+use crate::util::sort;
 
 /// Number of lines that the log keeps.
 const LOG_LINES_MAX: usize = 1000;
@@ -106,7 +107,7 @@ impl State {
         let is_match = |row: &&Row| self.lets_through(&members::row(&row.member, false).join(" "));
         let mut rows: Vec<&Row> = rows.filter(is_match).collect();
         if let Some((_, compare)) = ORDERS.get(self.order) {
-            rows.sort_by(|a, b| compare(a, b));
+            sort::by(&mut rows, |a, b| compare(a, b));
         }
         if self.is_reversed {
             rows.reverse();
@@ -379,7 +380,9 @@ impl ClusterView {
         };
         let mut live: Vec<&Row> = self.members.values().filter(is_wanted).collect();
         // Those up to `node` come last. The others stay in order.
-        live.sort_by_key(|row| node.is_some_and(|node| *row.member.name <= *node));
+        sort::by_key(&mut live, |row| {
+            node.is_some_and(|node| *row.member.name <= *node)
+        });
         let live = live.into_iter().take(count);
         live.map(|row| row.member.name.clone()).collect()
     }

@@ -11,6 +11,7 @@ use crate::gossip::diagnostics::journal::{Answer, HardProbe, Note, Tcp};
 use crate::serf::why::facts::SAME_TIME;
 use crate::serf::why::words::{NAMES_MAX, list};
 use crate::serf::why::{Account, Remark};
+use crate::util::sort;
 
 /// Maximum number of timeline entries.
 const EVENTS_MAX: usize = 40;
@@ -124,7 +125,7 @@ pub(super) fn evidence(accounts: &[Account], now: &ZonedDateTime) -> Vec<Event> 
             }
         }
     }
-    all.sort_by_key(|seen| (Reverse(seen.first / MOMENT), seen.rank));
+    sort::by_key(&mut all, |seen| (Reverse(seen.first / MOMENT), seen.rank));
     // Keep the most recent entries.
     let events = all.iter().skip(all.len().saturating_sub(EVENTS_MAX));
     let events = events.map(|seen| Event {

@@ -26,6 +26,7 @@ use crate::gossip::context::Context;
 use crate::gossip::membership::state::Members;
 use crate::gossip::timing::Timer;
 use crate::model::{JoinAddress, NetworkCommand, StreamId};
+use crate::util::sort;
 use crate::util::timer_wheel::TimerKey;
 
 /// Most concurrent attempts of one join.
@@ -205,7 +206,7 @@ impl Joins {
                 Err(error) => failures.push((place, error.to_string())),
             }
         }
-        rest.sort_by_key(|attempt| attempt.ip.is_none());
+        sort::by_key(&mut rest, |attempt| attempt.ip.is_none());
         let mut entries = Vec::new();
         if whose == JoinFor::Node {
             entries.extend(addresses.iter().map(|text| JoinEntry {
@@ -433,7 +434,7 @@ impl Joins {
         let Some(mut join) = self.joins.remove(&number) else {
             return;
         };
-        join.failures.sort_by_key(|(place, _)| *place);
+        sort::by_key(&mut join.failures, |(place, _)| *place);
         let failures = join.failures.into_iter().map(|(_, text)| text);
         cx.act(Action::EndJoin(JoinResult {
             join: number,

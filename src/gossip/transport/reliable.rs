@@ -18,8 +18,6 @@ use crate::gossip::codec::stream::encode_user;
 use crate::gossip::context::Context;
 use crate::model::StreamId;
 
-/// Most bytes waiting to be sent. Each message counts once, and so does each remaining address.
-pub const LARGE_WAITING_MAX: usize = 8 * 1024 * 1024;
 /// Approximate size of an entry of the queue, in bytes.
 const TARGET_BYTES: usize = 64;
 /// Most streams open at once for this purpose. A quarter of them can be to one node.
@@ -39,7 +37,7 @@ pub enum LargeError {
     },
     /// Too many others are waiting.
     #[error(
-        "{waiting} bytes of large messages are waiting, of at most {LARGE_WAITING_MAX}: send this one of {size} bytes again later"
+        "{waiting} bytes of large messages are queued, which is the limit: retry this message of {size} bytes later"
     )]
     TooMany {
         /// Length of the message in bytes.
@@ -64,15 +62,16 @@ struct UserSend {
 #[derive(Debug, Default)]
 pub(crate) struct StreamedMessages {
     queue: VecDeque<UserSend>,
-    /// Bytes in the queue.
+    /// Bytes in the queue. Each message counts once, and so does each remaining address.
     waiting: usize,
     opening: HashMap<StreamId, UserSend>,
 }
 
 impl StreamedMessages {
     /// Whether a message of `size` bytes can be sent to `targets` nodes now. If nothing waits, no cluster is too large.
-    const fn has_room(&self, size: usize, targets: usize) -> bool {
-        self.waiting == 0 || self.waiting + size + targets * TARGET_BYTES <= LARGE_WAITING_MAX
+    fn has_room(&self, cx: &Context, size: usize, targets: usize) -> bool {
+        let bytes = self.waiting + size + targets * TARGET_BYTES;
+        self.waiting == 0 || bytes <= cx.memory.large_message_bytes()
     }
 
     fn push(&mut self, send: UserSend) {
@@ -97,7 +96,7 @@ impl StreamedMessages {
         let waiting = self.waiting;
         if size > PACKET_BYTES_MAX {
             Err(LargeError::TooLarge { size })
-        } else if cx.is_large(message) && !self.has_room(size, targets) {
+        } else if cx.is_large(message) && !self.has_room(cx, size, targets) {
             Err(LargeError::TooMany { size, waiting })
         } else {
             Ok(())
@@ -111,7 +110,7 @@ impl StreamedMessages {
         message: &[u8],
         targets: &[SocketAddr],
     ) -> bool {
-        if !self.has_room(message.len(), targets.len()) {
+        if !self.has_room(cx, message.len(), targets.len()) {
             cx.counters.large_failed += 1;
             return false;
         }
@@ -168,7 +167,7 @@ impl StreamedMessages {
         if let Some(mut send) = self.opening.remove(&stream) {
             send.bytes = send.message.len() + TARGET_BYTES;
             send.tries += 1;
-            if send.tries <= TRIES_MAX && self.waiting + send.bytes <= LARGE_WAITING_MAX {
+            if send.tries <= TRIES_MAX && self.has_room(cx, send.message.len(), 1) {
                 self.push(send);
             }
         }

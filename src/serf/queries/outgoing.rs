@@ -10,7 +10,7 @@ use log::debug;
 
 use crate::gossip::codec::extension::RecordType;
 use crate::gossip::codec::packet::PACKET_BYTES_MAX;
-use crate::model::{ClusterError, QueryId};
+use crate::model::{ClusterError, MemoryBudget, QueryId};
 use crate::serf::context::Asker;
 use crate::serf::message::{FLAG_ACK, QueryResponseMessage};
 use crate::util::timer_wheel::TimerKey;
@@ -70,9 +70,10 @@ impl OutgoingQueries {
         self.entries.len()
     }
 
-    pub(crate) fn check_room(&self) -> Result<(), ClusterError> {
-        if self.entries.len() >= ASKED_MAX {
-            return Err(ClusterError::TooManyQueries(ASKED_MAX));
+    pub(crate) fn check_room(&self, memory: MemoryBudget) -> Result<(), ClusterError> {
+        let limit = ASKED_MAX.min(2 * memory.remembered_entries());
+        if self.entries.len() >= limit {
+            return Err(ClusterError::TooManyQueries(limit));
         }
         Ok(())
     }

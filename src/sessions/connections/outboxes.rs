@@ -18,6 +18,7 @@ use super::outbox::{Gathered, Memory, REFERENCE_BYTES};
 use super::records::Stamp;
 use super::session::{Pace, RequestId};
 use super::{Connections, OUTBOX_HIGH_WATER_BYTES, Pause, SessionId, Timer};
+use crate::util::sort;
 use crate::wire::encode::{push_error_header, push_header};
 
 /// How long a subscriber that is behind can go without progress before it is stalled.
@@ -381,7 +382,7 @@ impl Connections {
         let mut holding: Vec<_> = holding
             .map(|(id, session)| (session.progress + patience, id))
             .collect();
-        holding.sort_unstable();
+        sort::by(&mut holding, Ord::cmp);
         // This visits all clients, so not too often.
         let mut next = now + PATIENCE / 8;
         for (due, id) in holding {

@@ -1,0 +1,49 @@
+//! Sorting for code that is not performance-critical.
+//!
+//! The standard library's sort is instantiated anew for every element type and comparator, at 4 to 8 KB of code each. These functions
+//! share one instance: they sort indices through a dynamic comparator, and then permute the elements. That costs an allocation and an
+//! indirect call per comparison, so hot paths use the slice methods instead.
+
+use std::cmp::Ordering;
+
+/// Sorts stably by a comparator, like [`slice::sort_by`].
+pub(crate) fn by<T>(items: &mut [T], mut compare: impl FnMut(&T, &T) -> Ordering) {
+    let mut sources = sorted_indices(items.len(), &mut |a, b| compare(&items[a], &items[b]));
+    // Rotate each cycle of the permutation into place. A position that is done is its own source.
+    for start in 0..items.len() {
+        let mut at = start;
+        while sources[at] != start {
+            let source = std::mem::replace(&mut sources[at], at);
+            items.swap(at, source);
+            at = source;
+        }
+        sources[at] = at;
+    }
+}
+
+/// Sorts stably by a key, like [`slice::sort_by_key`].
+pub(crate) fn by_key<T, K: Ord>(items: &mut [T], mut key: impl FnMut(&T) -> K) {
+    by(items, |a, b| key(a).cmp(&key(b)));
+}
+
+#[inline(never)]
+fn sorted_indices(len: usize, compare: &mut dyn FnMut(usize, usize) -> Ordering) -> Vec<usize> {
+    let mut indices: Vec<usize> = (0..len).collect();
+    indices.sort_by(|a, b| compare(*a, *b));
+    indices
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn matches_the_standard_stable_sort(mut items in proptest::collection::vec((0u8..8, any::<u8>()), 0..100)) {
+            let mut expected = items.clone();
+            expected.sort_by_key(|item| item.0);
+            super::by_key(&mut items, |item| item.0);
+            prop_assert_eq!(items, expected);
+        }
+    }
+}
