@@ -13,7 +13,7 @@ use serfling::agent::config::{
 };
 use serfling::gossip::internals::{
     Envelope, EnvelopeConfig, Key, Keyring, Label, Message, PacketScratch, StreamEnd,
-    StreamMessage, StreamReader, decode_base64, encode_push_pull, encode_user,
+    StreamMessage, StreamReader, decode_base64, encode_push_pull, encode_request, encode_user,
 };
 use serfling::model::EventFilter;
 use serfling::model::JoinAddress;
@@ -204,6 +204,7 @@ fn write_stream_message(message: StreamMessage) -> Option<Vec<u8>> {
             serf_message(&message);
             encode_user(&message, &mut out);
         }
+        StreamMessage::Request(message) => return Some(encode_request(&message)),
         StreamMessage::Ping { .. } | StreamMessage::Ack { .. } | StreamMessage::Error(_) => {
             return None;
         }

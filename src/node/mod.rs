@@ -42,7 +42,7 @@ use crate::dns::{self, Dns};
 #[cfg(feature = "http")]
 use crate::http::HttpServer;
 use crate::model::{
-    Event, NetworkCommand, NetworkEvent, Outcome, QueryEvent, QueryOutcome, no_rpc,
+    Event, NetworkCommand, NetworkEvent, NodeName, Outcome, QueryEvent, QueryOutcome, no_rpc,
 };
 use crate::rpc::Rpc;
 use crate::sessions::{
@@ -561,14 +561,7 @@ impl<C: Cluster> Node<C> {
         while let Some(output) = self.cluster.poll_output() {
             match output {
                 Output::Event(event) => self.publish(now, event),
-                Output::EventsLost { sender, count } => {
-                    self.rpc.publish_loss(&mut self.sessions, &sender, count);
-                    #[cfg(feature = "http")]
-                    if let Some(http) = &mut self.http {
-                        http.handle_loss(now, &sender, count);
-                    }
-                    self.tell(NodeEvent::Output(Output::EventsLost { sender, count }));
-                }
+                Output::EventsLost { sender, count } => self.publish_loss(now, sender, count),
                 output => self.tell_who_waits(output),
             }
         }
@@ -617,6 +610,16 @@ impl<C: Cluster> Node<C> {
     /// Whether an RPC client subscribes to this query, and may therefore respond to it.
     pub fn has_responder(&self, query: &QueryEvent) -> bool {
         self.sessions.subscriptions.has_responder(&query.name)
+    }
+
+    /// Passes a report of lost events on to clients and the program.
+    pub(crate) fn publish_loss(&mut self, now: Instant, sender: NodeName, count: u64) {
+        self.rpc.publish_loss(&mut self.sessions, &sender, count);
+        #[cfg(feature = "http")]
+        if let Some(http) = &mut self.http {
+            http.handle_loss(now, &sender, count);
+        }
+        self.tell(NodeEvent::Output(Output::EventsLost { sender, count }));
     }
 
     /// Sends a client what it waits for.

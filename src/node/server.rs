@@ -223,9 +223,12 @@ impl Server<Serf> {
         config
             .machine_age
             .get_or_insert_with(crate::reactor::machine_time);
+        let wall_clock = std::time::UNIX_EPOCH.elapsed().ok();
+        config.wall_clock = config.wall_clock.or(wall_clock);
+        #[cfg(unix)]
         config
-            .wall_clock
-            .get_or_insert_with(std::time::SystemTime::now);
+            .suspended_time
+            .get_or_insert(crate::reactor::suspended_time);
         #[cfg(unix)]
         let mut files =
             Files::open(now, &mut config, after_leave).map_err(ServerError::Snapshot)?;

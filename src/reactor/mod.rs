@@ -38,6 +38,8 @@ pub(crate) use listener::Listener;
 pub use multicast::{MulticastInterface, MulticastPort};
 pub use network::GossipPort;
 pub use process::descriptor_limit;
+#[cfg(all(unix, feature = "serf"))]
+pub(crate) use process::suspended_time;
 #[cfg(unix)]
 pub use process::{machine_time, processor_time, raise_descriptor_limit, resident_bytes};
 #[cfg(unix)]

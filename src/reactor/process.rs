@@ -11,6 +11,8 @@
 pub use unix::{
     descriptor_limit, machine_time, processor_time, raise_descriptor_limit, resident_bytes,
 };
+#[cfg(all(unix, feature = "serf"))]
+pub(crate) use unix::suspended_time;
 #[cfg(unix)]
 pub(super) use unix::{is_last, spawn};
 
@@ -127,6 +129,15 @@ mod unix {
         #[cfg(not(target_os = "linux"))]
         let clock = ClockId::Monotonic;
         Duration::try_from(clock_gettime(clock)).unwrap_or_default()
+    }
+
+    /// For how long the machine has been suspended since it started. It is zero on systems other than Linux.
+    #[cfg(feature = "serf")]
+    pub(crate) fn suspended_time() -> Duration {
+        // Reading the other clock first means that a delay between the two readings cannot look like a suspend.
+        let total = machine_time();
+        let awake = Duration::try_from(clock_gettime(ClockId::Monotonic));
+        total.saturating_sub(awake.unwrap_or(total))
     }
 
     /// Memory that this process holds, in bytes. `None` on systems without Linux's `/proc`.

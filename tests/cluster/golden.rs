@@ -241,7 +241,7 @@ fn check_stream(scenario: &Scenario, bytes: &[u8], seen: &mut Seen) {
             let message = Message::decode(bytes).expect("decodes");
             message.encode(&mut plain);
         }
-        StreamMessage::User(_) => panic!("Serf sends none"),
+        StreamMessage::User(_) | StreamMessage::Request(_) => panic!("Serf sends none"),
     }
     let mut nonce = Replay(bytes.get(6..).unwrap_or_default());
     let sealed = envelope.seal_stream(StreamEnd::Opener, &plain, &mut nonce);

@@ -13,6 +13,7 @@ mod cluster;
 #[path = "../common/mod.rs"]
 mod common;
 #[cfg(feature = "mdns")]
+mod delivery;
 mod discovery;
 mod disk;
 mod encryption;

@@ -107,16 +107,16 @@ fn no_room_is_forgotten() {
     }
 }
 
-/// Only the log's timestamps and the live view read the time of day, so a jump of the wall clock can't affect a cluster
-/// or a client.
+/// The wall clock is read for the log's timestamps, and once at startup to interpret the times in the snapshot. A jump of the
+/// clock therefore cannot affect a running cluster or a client.
 #[test]
 fn the_time_of_day_is_for_people_only() {
     const CLOCKS: [&str; 4] = ["SystemTime", "Timestamp::now", "Zoned::now", "UNIX_EPOCH"];
     for room in ROOMS.iter().map(|(room, _)| *room).chain(["cli"]) {
         for (file, code) in sources(room) {
             let asks = CLOCKS.iter().any(|clock| code.contains(clock));
-            let log = file.ends_with("agent/log.rs");
-            assert!(!asks || log, "{} asks for the time", file.display());
+            let may_ask = file.ends_with("agent/log.rs") || file.ends_with("node/server.rs");
+            assert!(!asks || may_ask, "{} asks for the time", file.display());
         }
     }
 }

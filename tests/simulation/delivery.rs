@@ -332,7 +332,7 @@ fn encrypted_node_that_has_just_restarted_delivers_new_events_and_queries_only()
         scenario.run(MILLISECOND);
         let event = scenario.send(1);
         scenario.query(2);
-        scenario.run(3 * SECOND);
+        scenario.run(5 * SECOND);
         assert!(
             scenario.history.delivered_at(0, &event).is_some(),
             "seed {seed}"

@@ -15,7 +15,7 @@ mod streams;
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -290,7 +290,7 @@ impl World {
 
     pub(crate) fn config(&mut self, node: usize) -> SerfConfig {
         let mut config = SerfConfig::new(format!("n{node}"), self.address(node));
-        config.wall_clock = Some(SystemTime::UNIX_EPOCH + WALL_CLOCK + (self.now - self.began));
+        config.wall_clock = Some(WALL_CLOCK + (self.now - self.began));
         config
     }
 

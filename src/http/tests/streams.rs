@@ -161,3 +161,20 @@ fn streams_are_woken_once_per_turn_and_only_for_what_they_want() {
     fire(&mut scene, "rare", 1);
     assert_eq!(told(&scene.receive(rare[0])), ["rare"]);
 }
+
+#[test]
+fn loss_report_reaches_every_stream_of_user_events() {
+    let mut scene = Scene::new();
+    let streams = ["user:deploy", "query"].map(|filter| {
+        let id = scene.begin(&format!("GET /v1/event/stream?event={filter}"), "", "");
+        scene.receive(id);
+        id
+    });
+    scene.node.publish_loss(scene.now, "web1".into(), 12);
+    let [user, query] = streams.map(|id| scene.receive(id));
+    assert!(
+        user.contains("event: events-lost\n") && user.contains(r#""Count":12"#),
+        "{user}"
+    );
+    assert_eq!(query, "");
+}

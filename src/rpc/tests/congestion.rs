@@ -344,3 +344,25 @@ fn quick_requests_go_before_those_that_may_take_long() {
     scene.node.handle_ready(now);
     assert!(long.iter().all(|(id, _)| answered(&scene, *id)));
 }
+
+#[test]
+fn extended_subscriber_is_told_how_many_events_were_dropped() {
+    let mut scene = scene(128 * 1024, Overflow::Drop);
+    let (plain, extended) = (subscriber(&mut scene), scene.connect());
+    let handshake = json!({"Version": 1, "Extended": true});
+    assert_eq!(scene.ask(extended, "handshake", 0, handshake), "");
+    assert_eq!(
+        scene.ask(extended, "stream", 1, json!({"Type": "user"})),
+        ""
+    );
+    let now = scene.now;
+    for _ in 0..1000 {
+        let send = |cluster: &mut Serf| cluster.user_event(now, "e", &[0; 400], false);
+        scene.node.with_cluster(now, send).unwrap();
+    }
+    let kept = scene.values(extended).len() as u64 / 2;
+    let report = json!({"Count": 1000 - kept, "Event": "events-dropped", "Sender": ""});
+    assert_eq!(scene.values(extended).last(), Some(&value(&report)));
+    assert_eq!(scene.values(plain).len() as u64 / 2, kept);
+    assert_eq!(scene.values(plain), []);
+}

@@ -10,6 +10,8 @@ use crate::model::NodeName;
 
 /// Longest time for which a missing event delays the later events of its sender.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(30);
+/// The same for a node that has never had a peer, and so has nobody to ask. Members that still list it probe it within this time.
+pub(super) const WAIT_WITHOUT_PEER: Duration = Duration::from_secs(4);
 /// Longest delay between two attempts.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// Number of members that must lack the events before they are given up, if the cluster has that many.

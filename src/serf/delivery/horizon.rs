@@ -13,9 +13,9 @@ const DRIFT_DIVISOR: Millis = 1000;
 /// Older than any real time, and far from overflow.
 pub(super) const ANCIENT: Millis = Millis::MIN / 4;
 
-/// The current time.
+/// The current time. Unlike `Instant`, it includes the time for which the machine was suspended.
 pub(super) fn millis(cx: &Context) -> Millis {
-    Millis::try_from(cx.age().as_millis()).unwrap_or(-ANCIENT)
+    Millis::try_from((cx.age() + cx.suspended).as_millis()).unwrap_or(-ANCIENT)
 }
 
 /// The time that an untrusted age stands for.

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use log::{debug, warn};
 use rand::RngExt as _;
 
-use super::gap::{Evicted, Gap, WAIT_MAX};
+use super::gap::{Evicted, Gap, WAIT_MAX, WAIT_WITHOUT_PEER};
 use super::horizon::{Horizon, millis};
 use super::log::{Entry, EventLog, Millis, OriginId};
 use super::wire::{EventId, HEADS_MAX, ORIGINS_MAX, Summary, sender};
@@ -19,7 +19,6 @@ use crate::model::Event;
 use crate::serf::context::Context;
 use crate::serf::history::History;
 use crate::serf::message::UserEventMessage;
-use crate::serf::quarantine::HOLD_MAX;
 
 /// Most pending events that are delivered in one call. Each costs its subscribers far more than it costs here, so the limit is a count.
 const DELIVERIES_PER_CALL: usize = 256;
@@ -206,11 +205,10 @@ impl Inbox {
             self.skip(cx, id, seq - 1, time);
             self.update(cx, id);
         } else if origin.cursor() < Some(origin.head) {
-            // A node that has never had a peer has nobody to ask.
             let wait = if self.horizon.is_fixed() {
                 WAIT_MAX
             } else {
-                HOLD_MAX
+                WAIT_WITHOUT_PEER
             };
             self.gaps.entry(id).or_insert_with(|| {
                 let jitter = cx.rng.random_range(1.0..2.0);
@@ -363,8 +361,16 @@ impl Inbox {
         }
     }
 
-    /// Restarts the deadlines of all gaps, because this node could not repair them while it was stalled.
-    pub(super) fn handle_stall(&mut self, cx: &mut Context) {
+    /// Handles contact with another node.
+    pub(super) fn handle_contact(&mut self, cx: &mut Context) {
+        if !self.horizon.is_fixed() {
+            self.horizon.fix();
+            self.restart_gaps(cx);
+        }
+    }
+
+    /// Restarts the deadlines of all gaps, because this node has had no chance to repair them.
+    pub(super) fn restart_gaps(&mut self, cx: &mut Context) {
         for id in std::mem::take(&mut self.gaps).into_keys() {
             self.update(cx, id);
         }

@@ -24,7 +24,7 @@ mod log;
 mod sync;
 mod wire;
 
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use self::horizon::{ANCIENT, Horizon, millis};
 use self::inbox::Inbox;
@@ -45,6 +45,9 @@ use crate::model::{ClusterError, Event, NodeName, StreamId};
 const SUMMARY_INTERVAL: Duration = Duration::from_millis(20);
 /// A node that has peers runs at least once per probe interval. After this many intervals without a call, it was stalled.
 const STALL_PROBES: u32 = 2;
+
+/// Packets that are read within this many milliseconds after a stall are assumed to have waited in the socket buffer.
+const BACKLOG_MILLIS: Millis = 50;
 
 /// A 64-bit number that does not repeat even if the machine is cloned.
 fn random_id(cx: &mut Context) -> u64 {
@@ -69,6 +72,8 @@ pub(super) struct Delivery {
     syncs: Syncs,
     /// The wall-clock time of this node's start, in milliseconds since the Unix epoch.
     started_unix: Option<Millis>,
+    /// For how long the machine had been suspended before this node started.
+    suspended_at_start: Duration,
     last_input: Millis,
     summarized_at: Option<Instant>,
     /// The node is shutting down. Events are left for its next run.
@@ -82,9 +87,9 @@ pub(super) struct Delivery {
 impl Delivery {
     /// `recovered` is the content of the snapshot, and `returns` tells whether it lists other nodes.
     pub(super) fn new(config: &SerfConfig, recovered: Option<&Recovered>, returns: bool) -> Self {
-        let since_epoch = |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).ok();
-        let started_unix = config.wall_clock.and_then(since_epoch);
-        let started_unix = started_unix.and_then(|time| Millis::try_from(time.as_millis()).ok());
+        let started_unix = config
+            .wall_clock
+            .and_then(|time| Millis::try_from(time.as_millis()).ok());
         // A time in the future means that the wall clock was set back.
         let from_unix = |unix: u64| {
             Some(Millis::try_from(unix).ok()? - started_unix?).filter(|time| *time <= 0)
@@ -107,6 +112,7 @@ impl Delivery {
             inbox: Inbox::new(log, horizon),
             syncs: Syncs::new(),
             started_unix,
+            suspended_at_start: config.suspended_time.map_or(Duration::ZERO, |time| time()),
             last_input: 0,
             summarized_at: None,
             is_stopped: false,
@@ -209,6 +215,7 @@ impl Delivery {
             return false;
         }
         if let Some(id) = EventId::decode(event.extensions) {
+            history.quarantine.start(cx.now);
             let is_new = self.inbox.handle_event(cx, history, id, event, message);
             self.inbox.deliver_ready(cx, history);
             return is_new;
@@ -300,7 +307,7 @@ impl Delivery {
 
     /// Handles the extension records of another node's push/pull state. Those of a Serf agent are empty.
     pub(super) fn handle_state(&mut self, cx: &mut Context, records: Extensions<'_>) {
-        self.inbox.horizon.fix();
+        self.inbox.handle_contact(cx);
         if let Some(peer) = sender(records) {
             let (peer, summary) = ((*peer).into(), Summary::decode(records));
             self.syncs
@@ -333,19 +340,32 @@ impl Delivery {
         }
     }
 
+    /// How long the packet that is being handled may have waited, because this node was stalled.
+    pub(super) fn socket_delay(&self, cx: &Context) -> Duration {
+        let stall = self.syncs.last_stall();
+        let stall = stall.filter(|stall| millis(cx) <= stall.end() + BACKLOG_MILLIS);
+        let delay = stall.map_or(0, |stall| stall.end().abs_diff(*stall.start()));
+        // The node may have been idle, and not stalled, for the first interval.
+        Duration::from_millis(delay).saturating_sub(cx.gossip.timing().probe_interval)
+    }
+
     /// Detects stalls and refreshes the summary in acks. Call it before gossip handles any input.
     pub(super) fn begin_input(&mut self, cx: &mut Context, history: &History) {
+        let is_summary_due = self
+            .summarized_at
+            .is_none_or(|at| at + SUMMARY_INTERVAL <= cx.now);
+        if is_summary_due && let Some(suspended_time) = cx.config.suspended_time {
+            let suspended = suspended_time().saturating_sub(self.suspended_at_start);
+            cx.suspended = cx.suspended.max(suspended);
+        }
         let now = millis(cx);
         let since = std::mem::replace(&mut self.last_input, now);
         let limit = STALL_PROBES * cx.gossip.timing().probe_interval;
         if cx.gossip.present() > 1 && u128::from(now.abs_diff(since)) > limit.as_millis() {
             self.syncs.handle_stall(cx, since);
-            self.inbox.handle_stall(cx);
+            self.inbox.restart_gaps(cx);
         }
-        if self
-            .summarized_at
-            .is_none_or(|at| at + SUMMARY_INTERVAL <= cx.now)
-        {
+        if is_summary_due {
             self.summarized_at = Some(cx.now);
             let mut records = std::mem::take(&mut self.records);
             records.clear();

@@ -157,6 +157,10 @@ impl Syncs {
         self.compared = None;
     }
 
+    pub(super) const fn last_stall(&self) -> Option<&RangeInclusive<Millis>> {
+        self.stall.as_ref()
+    }
+
     /// Starts or stops syncing until a member has all events of this node.
     pub(super) fn set_handover(&mut self, now: Instant, is_active: bool) {
         if is_active != self.handover.is_some() {
@@ -418,7 +422,7 @@ impl Syncs {
         };
         self.batch_bytes = batch_bytes.clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX);
         history.handle_floors(cx.now, response.floors, Evidence::Verified);
-        inbox.horizon.fix();
+        inbox.handle_contact(cx);
         exchange::apply(cx, inbox, history, (&message.from, asked_at), response)
     }
 }

@@ -539,3 +539,60 @@ proptest! {
         prop_assert_eq!(recovered(&node.file).alive, expected);
     }
 }
+
+/// A node that has delivered event `seq` of origin 0xabc, with the Lamport time `seq`.
+fn deliver(node: &mut Node, seq: u64) {
+    let cursor = SavedCursor {
+        seq,
+        unix_seconds: 1_800_000_000,
+        sender: "web 1".into(),
+    };
+    node.snapshot.handle_horizon(node.now, 5000);
+    node.snapshot.handle_cursor(node.now, 0xabc, cursor);
+    node.pass_clocks([0, seq, 0, 0]);
+    node.pass(FLUSH_INTERVAL);
+}
+
+#[test]
+fn cursors_and_horizon_are_comments_that_survive_compaction() {
+    let mut node = Node::new(b"", AfterLeave::StayAway);
+    deliver(&mut node, 7);
+    let lines = "#horizon: 5000\n#cursor: 0000000000000abc 7 1800000000 web 1\n#cursor-clock: 7\nevent-clock: 7\n";
+    assert_eq!(String::from_utf8_lossy(&node.file), lines);
+    assert_eq!(recovered(&node.file), *node.snapshot.recovered());
+    assert_eq!(String::from_utf8_lossy(&node.snapshot.compact()), lines);
+}
+
+#[test]
+fn cursors_are_void_after_serf_has_delivered_more_events() {
+    let mut node = Node::new(b"", AfterLeave::StayAway);
+    deliver(&mut node, 7);
+    let file = [&node.file[..], b"event-clock: 9\n"].concat();
+    let mut node = Node::new(&file, AfterLeave::StayAway);
+    let found = node.snapshot.recovered();
+    assert_eq!((found.cursors.len(), found.horizon), (0, None));
+    // A later write must not make the old cursor look current.
+    node.snapshot.handle_horizon(node.now, 6000);
+    node.pass(FLUSH_INTERVAL);
+    let found = recovered(&node.file);
+    assert_eq!((found.cursors.len(), found.horizon), (0, Some(6000)));
+}
+
+#[test]
+fn leave_voids_the_cursors_unless_the_node_will_rejoin() {
+    for (after_leave, seq) in [(AfterLeave::StayAway, None), (AfterLeave::Rejoin, Some(8))] {
+        let mut node = Node::new(b"", after_leave);
+        deliver(&mut node, 7);
+        node.snapshot.handle_leave(node.now);
+        deliver(&mut node, 8);
+        let found = replay(&node.file, after_leave);
+        assert_eq!(
+            found
+                .recovered()
+                .cursors
+                .get(&0xabc)
+                .map(|cursor| cursor.seq),
+            seq
+        );
+    }
+}

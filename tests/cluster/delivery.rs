@@ -1,0 +1,158 @@
+//! The delivery guarantees between real agents, Serf's among them.
+
+use std::time::Duration;
+
+use rustix::process::Signal;
+use serfling::client::{StreamEvent, Subscription};
+
+use crate::cluster::{Node, wait_for_agreement, wait_until};
+use crate::common::agent::Kind::{Reference, Serfling};
+use crate::common::agent::free_port;
+
+const PATIENCE: Duration = Duration::from_secs(40);
+
+fn send(node: &mut Node, numbers: std::ops::Range<usize>) {
+    for number in numbers {
+        let name = format!("e{number}");
+        node.client.user_event(&name, &[0; 64], false).unwrap();
+    }
+}
+
+fn next(node: &mut Node, stream: &Subscription<StreamEvent>) -> StreamEvent {
+    let record = node.client.next(stream, Some(PATIENCE)).unwrap();
+    record.unwrap_or_else(|| panic!("{} got no event:\n{}", node.name, node.agent.log()))
+}
+
+/// The numbers of the events that an agent has logged, in order.
+fn logged(node: &Node) -> Vec<usize> {
+    let log = node.agent.log();
+    let names = log.split("Received event: user-event: e").skip(1);
+    let numbers = names.filter_map(|rest| rest.lines().next()?.trim().parse().ok());
+    numbers.collect()
+}
+
+fn terminate(node: &mut Node) {
+    node.agent.signal(Signal::TERM);
+    node.agent.wait_exit();
+}
+
+#[test]
+fn serf_agent_gets_new_events_in_order_and_ignores_the_extensions() {
+    let first = Node::start(Serfling, "first", &[]);
+    let second = Node::joining(Serfling, "second", &first, &[]);
+    let mut nodes = vec![first, second];
+    wait_for_agreement(&mut nodes, 2);
+    send(&mut nodes[0], 0..20);
+    wait_until("the old events have spread", &mut nodes, |nodes| {
+        logged(&nodes[1]).len() == 20
+    });
+
+    let serf = Node::joining(Reference, "serf", &nodes[0], &[]);
+    nodes.push(serf);
+    wait_for_agreement(&mut nodes, 3);
+    wait_until("the join is complete", &mut nodes, |nodes| {
+        nodes[2].agent.log().contains("Join completed")
+    });
+    // Serf reorders what queues up inside it, so each event waits for the one before.
+    let stream = nodes[2].stream("user");
+    for number in 20..60 {
+        send(&mut nodes[0], number..number + 1);
+        next(&mut nodes[2], &stream);
+    }
+    // Push/pulls in both directions carry the events again, with and without their IDs.
+    for (from, to) in [(2, 0), (0, 2), (1, 2)] {
+        let address = nodes[to].gossip_addr();
+        assert_eq!(nodes[from].join(&[address]), (1, None));
+    }
+    send(&mut nodes[2], 60..61);
+    wait_until("all have the last event", &mut nodes, |nodes| {
+        nodes.iter().all(|node| logged(node).contains(&60))
+    });
+    assert_eq!(logged(&nodes[1]), Vec::from_iter(0..61));
+    assert_eq!(logged(&nodes[2]), Vec::from_iter(20..61));
+    let log = nodes[2].agent.log();
+    for complaint in ["ecod", "unknown type", "nvalid msgType", "not supported"] {
+        assert!(!log.contains(complaint), "{log}");
+    }
+}
+
+#[test]
+fn agent_with_a_snapshot_catches_up_and_reports_what_was_evicted() {
+    for (history, is_complete) in [(4 << 20, true), (64 << 10, false)] {
+        let directory = tempfile::tempdir().unwrap();
+        let config = directory.path().join("sender.json");
+        std::fs::write(&config, format!(r#"{{"event_history_bytes": {history}}}"#)).unwrap();
+        let sender = Node::start(
+            Serfling,
+            "sender",
+            &[&format!("-config-file={}", config.display())],
+        );
+        let snapshot = format!("-snapshot={}", directory.path().join("snapshot").display());
+        let retry_join = format!("-retry-join={}", sender.gossip_addr());
+        let ports = (free_port(), free_port());
+        let start = || Node::start_at(Serfling, "receiver", ports, &[&snapshot, &retry_join]);
+        let mut nodes = vec![sender, start()];
+        wait_for_agreement(&mut nodes, 2);
+        send(&mut nodes[0], 0..10);
+        wait_until("the first events arrive", &mut nodes, |nodes| {
+            logged(&nodes[1]).len() == 10
+        });
+        terminate(&mut nodes[1]);
+        send(&mut nodes[0], 10..710);
+        // Otherwise, queued broadcasts would reach the receiver.
+        wait_until("the gossip has ended", &mut nodes[..1], |nodes| {
+            nodes[0].stat("serf", "failed") == 1
+        });
+
+        // The sender is frozen until the receiver's stream is open.
+        nodes[0].agent.signal(Signal::STOP);
+        nodes[1] = start();
+        let stream = nodes[1].stream("user");
+        nodes[0].agent.signal(Signal::CONT);
+        let (mut expected, mut lost) = (10, 0);
+        while expected < 710 {
+            match next(&mut nodes[1], &stream) {
+                StreamEvent::User(event) => {
+                    assert_eq!(event.name, format!("e{expected}"));
+                    expected += 1;
+                }
+                StreamEvent::Lost { sender, count } => {
+                    assert_eq!(sender, "sender");
+                    (expected, lost) = (expected + count, lost + count);
+                }
+                other => panic!("{other:?}"),
+            }
+        }
+        assert_eq!(lost == 0, is_complete);
+        assert_eq!(nodes[1].stat("gossip", "events_lost"), lost);
+        assert_eq!(
+            nodes[1].agent.log().contains("user events from sender"),
+            !is_complete
+        );
+    }
+}
+
+#[test]
+fn shutdown_runs_the_handlers_of_queued_and_coalesced_events() {
+    let directory = tempfile::tempdir().unwrap();
+    let handled = directory.path().join("handled");
+    let handler = format!(
+        "-event-handler=user=sleep 0.1; echo $SERF_USER_EVENT >> {}",
+        handled.display()
+    );
+    let mut node = Node::start(Serfling, "n1", &[&handler]);
+    send(&mut node, 0..2);
+    node.client.user_event("coalesced", b"", true).unwrap();
+    terminate(&mut node);
+    let handled = std::fs::read_to_string(handled).unwrap_or_default();
+    assert_eq!(handled, "e0\ne1\ncoalesced\n", "{}", node.agent.log());
+}
+
+#[test]
+fn shutdown_reports_the_events_whose_handlers_never_ran() {
+    let mut node = Node::start(Serfling, "n1", &["-event-handler=user=sleep 10"]);
+    send(&mut node, 0..5);
+    terminate(&mut node);
+    let log = node.agent.log();
+    assert!(log.contains("Lost 4 events"), "{log}");
+}
