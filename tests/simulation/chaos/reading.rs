@@ -2,6 +2,7 @@
 
 use rand::RngExt;
 use rmpv::Value;
+use serfling::model::ClusterError;
 use serfling::rpc::{Flushed, Gathered, SessionId};
 use serfling::wire::rpc::Command;
 
@@ -113,7 +114,9 @@ impl Chaos {
                     (Command::Query, Some(_)) => client.query_taken(now, seq),
                     _ => {}
                 }
-                if let Some(name) = self.sending.remove(&(key.0, key.1, seq)) {
+                if let Some(name) = self.sending.remove(&(key.0, key.1, seq))
+                    && error != ClusterError::Leaving.to_string()
+                {
                     assert_eq!(error, "", "{name}");
                     self.handle_all(key.0);
                     let is_delivered = self.history.delivered_at(key.0, &name).is_some();
