@@ -100,6 +100,8 @@ struct Run {
     result: Option<Result<(), ChildError>>,
     /// Whether the result has been added to the outcome of its query.
     is_recorded: bool,
+    /// Whether the command was signaled because it exceeded the timeout.
+    is_terminated: bool,
     /// What happens next if nothing else does, and when.
     due: Option<(Instant, Due)>,
 }
@@ -327,6 +329,7 @@ impl Handlers {
             started: now,
             result: None,
             is_recorded: false,
+            is_terminated: false,
             due: Some(due),
         };
         self.commands.push_back(HandlerCommand::Launch {
@@ -474,7 +477,8 @@ impl Handlers {
         } else {
             &mut run.output
         };
-        let outcome = outcome_of(result).with_output(tail.bytes.make_contiguous());
+        let outcome =
+            outcome_of(result, run.is_terminated).with_output(tail.bytes.make_contiguous());
         let combined = self.outcomes.record(query.id, outcome)?;
         Some(HandlerCommand::Outcome(query.id, combined))
     }
@@ -518,6 +522,7 @@ impl Handlers {
                 Due::Termination => {
                     error!("agent: Script '{command}' exceeded handler_timeout: terminating it");
                     self.counters.timeouts += 1;
+                    run.is_terminated = true;
                     self.commands
                         .push_back(HandlerCommand::Signal(number, SIGTERM));
                     Some((now + GRACE, Due::Kill))

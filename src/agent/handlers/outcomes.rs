@@ -57,13 +57,17 @@ fn priority(outcome: &QueryOutcome) -> (bool, bool) {
     (failed, !failed && !outcome.output.is_empty())
 }
 
-/// The outcome of a single handler, without its output.
-pub(super) fn outcome_of(result: &Result<(), ChildError>) -> QueryOutcome {
-    match result {
-        Ok(()) => QueryOutcome::ok().with_exit_code(0),
-        Err(error @ ChildError::Status(code)) => {
-            QueryOutcome::failed(error.to_string()).with_exit_code(*code)
-        }
-        Err(error) => QueryOutcome::failed(error.to_string()),
+/// The outcome of a single handler, without its output. `is_terminated` means that it exceeded `handler_timeout`.
+pub(super) fn outcome_of(result: &Result<(), ChildError>, is_terminated: bool) -> QueryOutcome {
+    let Err(error) = result else {
+        return QueryOutcome::ok().with_exit_code(0);
+    };
+    let mut outcome = QueryOutcome::failed(error.to_string());
+    if is_terminated {
+        outcome.reason.push_str(" after exceeding handler_timeout");
     }
+    if let ChildError::Status(code) = error {
+        outcome.exit_code = Some(*code);
+    }
+    outcome
 }

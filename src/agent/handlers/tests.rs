@@ -411,3 +411,15 @@ fn query_outcome_does_not_wait_for_a_daemon_that_the_handler_started() {
     scene.handlers.handle_closed(scene.now, 0);
     assert_eq!(scene.outcomes(), []);
 }
+
+#[test]
+fn query_outcome_mentions_the_handler_timeout() {
+    let mut scene = Scene::with(&["query=hang"], Some(SLOW));
+    scene.query();
+    scene.wait(SLOW);
+    let result = Err(ChildError::Signal(SIGTERM));
+    scene.handlers.handle_exit(scene.now, 0, result);
+    scene.handlers.handle_closed(scene.now, 0);
+    let expected = QueryOutcome::failed("signal 15 after exceeding handler_timeout");
+    assert_eq!(scene.outcomes(), [expected]);
+}
