@@ -17,8 +17,8 @@ const HELD_BYTES_MAX: usize = 256 * 1024;
 /// Approximate size of a queue entry, in bytes.
 const ENTRY_BYTES: usize = 64;
 
-/// A message and its source. The message may contain an encryption key.
-type Held = (SocketAddr, Zeroizing<Vec<u8>>);
+/// A message with its source and arrival time. The message may contain an encryption key.
+type Held = (SocketAddr, Zeroizing<Vec<u8>>, Instant);
 
 /// The held messages. A quarantine ends once, and never begins again.
 #[derive(Debug, Default)]
@@ -37,7 +37,7 @@ impl Quarantine {
         }
         self.start(now);
         self.messages
-            .push_back((from, Zeroizing::new(message.to_vec())));
+            .push_back((from, Zeroizing::new(message.to_vec()), now));
         self.bytes += ENTRY_BYTES + message.len();
         if self.bytes >= HELD_BYTES_MAX {
             self.end();

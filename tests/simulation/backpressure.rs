@@ -188,3 +188,25 @@ fn query_is_not_gossiped_after_its_timeout() {
     let received = [1, 2].map(|node| world.node(node).told.iter().any(is_query));
     assert_eq!(received, [false, true]);
 }
+
+#[test]
+fn query_that_expires_while_a_node_is_paused_is_not_delivered_there() {
+    let mut world = settled(11, 5);
+    world.pause(1);
+    for (name, seconds) in [("expired", 1), ("valid", 30)] {
+        let request = QueryRequest {
+            name: name.into(),
+            timeout: Some(seconds * SECOND),
+            ..QueryRequest::default()
+        };
+        world.with(0, |serf, now| serf.query(now, request)).unwrap();
+    }
+    world.run(3 * SECOND);
+    world.resume(1);
+    world.run(SECOND);
+    let received = world.node(1).told.iter().filter_map(|told| match told {
+        NodeEvent::Event(Event::Query(query)) => Some(query.name.as_str()),
+        _ => None,
+    });
+    assert_eq!(Vec::from_iter(received), ["valid"]);
+}

@@ -68,10 +68,10 @@ impl WaitingQueries {
         }
     }
 
-    /// Returns the next query that has not expired, unless the time slice is over.
-    pub(in crate::serf) fn pop(&mut self, now: Instant) -> Option<(IpAddr, Message)> {
+    /// Returns the next query that has not expired, with its deadline, unless the time slice is over.
+    pub(in crate::serf) fn pop(&mut self, now: Instant) -> Option<(IpAddr, Message, Instant)> {
         let mut queries = std::iter::from_fn(|| self.pop_next());
-        queries.find_map(|(from, message, deadline)| (now <= deadline).then_some((from, message)))
+        queries.find(|(.., deadline)| now <= *deadline)
     }
 
     fn pop_next(&mut self) -> Option<(IpAddr, Message, Instant)> {

@@ -22,7 +22,10 @@ fn flood(scene: &mut Scene, name: &str, source: impl Fn(u32) -> String) {
         };
         let mut message = Vec::new();
         query.encode(&mut message);
-        scene.serf.at(scene.now).handle_message(addr(99), &message);
+        scene
+            .serf
+            .at(scene.now)
+            .handle_message(addr(99), &message, Duration::ZERO);
     }
 }
 
