@@ -5,6 +5,7 @@ use std::time::Duration;
 use rand::RngExt;
 use rmpv::Value;
 use serfling::cluster::Cluster;
+use serfling::model::ClusterError;
 use serfling::rpc::{Peer, Service, SessionId};
 use serfling::wire::rpc::Command;
 
@@ -61,7 +62,7 @@ impl Chaos {
             let sent = self
                 .world
                 .with(node, |serf, now| serf.user_event(now, &name, b"", false));
-            sent.expect("there is room");
+            assert!(matches!(sent, Ok(()) | Err(ClusterError::Leaving)));
         }
         self.observe(node);
     }
