@@ -406,6 +406,37 @@ fn new_node_delivers_no_old_events_whichever_node_it_meets_first() {
 }
 
 #[test]
+fn node_that_joins_a_paused_member_gets_none_of_the_events_in_its_socket_buffer() {
+    let mut scenario = Scenario::new(21, 3);
+    scenario.stream(&[0], 1, SECOND);
+    scenario.world.pause(1);
+    scenario.stream(&[0], 3, 100 * MILLISECOND);
+    scenario.run(15 * SECOND);
+    scenario.start(3);
+    scenario.world.join(3, 1);
+    scenario.run(SECOND);
+    scenario.world.resume(1);
+    scenario.run(10 * SECOND);
+    scenario.send(0);
+    scenario.assert_complete_after(5 * SECOND);
+    assert_eq!(scenario.history.delivered(3), 1);
+}
+
+/// Every node misses a few direct sends, which gossip or a sync has to repair.
+#[test]
+fn loss_in_a_large_cluster_causes_few_syncs() {
+    let mut scenario = Scenario::new(22, 100);
+    scenario.run(10 * SECOND);
+    scenario.world.network.loss = 0.01;
+    scenario.stream(&[0], 100, 100 * MILLISECOND);
+    scenario.assert_complete_after(5 * SECOND);
+    let syncs = (0..100).map(|node| scenario.counter(node, "event_syncs"));
+    let syncs: u64 = syncs.sum();
+    println!("{syncs} syncs for about 100 lost packets");
+    assert!(syncs < 300, "{syncs}");
+}
+
+#[test]
 fn node_that_joins_during_a_stream_gets_a_gapless_suffix() {
     let mut scenario = Scenario::new(16, 3);
     scenario.stream(&[0], 500, MILLISECOND);

@@ -6,6 +6,7 @@
 #![allow(dead_code, reason = "each test program uses a part of it")]
 
 use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use serfling::cluster::Output;
@@ -71,6 +72,8 @@ pub(crate) struct Totals {
 pub(crate) struct History {
     /// How much older than the horizon a delivered event may be.
     tolerance: Duration,
+    /// The periods during which a process was paused, by their start. Its queues and socket buffer hold events meanwhile.
+    pauses: Vec<Range<Instant>>,
     events: Vec<Accepted>,
     indexes: HashMap<String, usize>,
     receivers: BTreeMap<usize, Receiver>,
@@ -81,6 +84,7 @@ impl History {
     pub(crate) fn new(tolerance: Duration) -> Self {
         Self {
             tolerance,
+            pauses: Vec::new(),
             events: Vec::new(),
             indexes: HashMap::new(),
             receivers: BTreeMap::new(),
@@ -123,6 +127,11 @@ impl History {
                 _ => Mark::Unsaved,
             };
         }
+    }
+
+    /// Records that a process is paused from now on.
+    pub(crate) fn note_pause(&mut self, period: Range<Instant>) {
+        self.pauses.push(period);
     }
 
     /// Records that a node was told to replay old events.
@@ -174,12 +183,16 @@ impl History {
                 "reordered: {id:?} delivers {event:?} after {last_event:?}"
             );
         }
-        let early = receiver
-            .horizon
-            .map(|horizon| horizon.saturating_duration_since(event.at));
+        let mut in_transit_until = event.at + self.tolerance;
+        for pause in &self.pauses {
+            if pause.start <= in_transit_until {
+                in_transit_until = in_transit_until.max(pause.end + self.tolerance);
+            }
+        }
+        let horizon = receiver.horizon;
         assert!(
-            early <= Some(self.tolerance),
-            "stale: {id:?} delivers {event:?}, which was sent {early:?} before its horizon"
+            horizon <= Some(in_transit_until),
+            "stale: {id:?} delivers {event:?}, which is from before its horizon {horizon:?}"
         );
         if receiver.marks.len() <= index {
             receiver.marks.resize(index + 1, Mark::No);

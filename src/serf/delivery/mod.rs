@@ -218,7 +218,8 @@ impl Delivery {
             history.quarantine.start(cx.now);
             let is_new = self.inbox.handle_event(cx, history, id, event, message);
             self.inbox.deliver_ready(cx, history);
-            return is_new;
+            // Other nodes would take an event that has waited here for a recent one.
+            return is_new && self.socket_delay(cx).is_zero();
         }
         let is_new = history.note_anonymous(event);
         if is_new {

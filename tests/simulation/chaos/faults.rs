@@ -94,6 +94,8 @@ impl Chaos {
         };
         self.trace(format_args!("n{node} pauses for {time:?}"));
         self.world.pause(node);
+        let now = self.world.now;
+        self.history.note_pause(now..now + time);
         self.summary.faults += 1;
         let id = self.id(node).expect("it runs");
         self.unsound.insert(id);
