@@ -96,7 +96,8 @@ pub(super) fn respond<'a>(
             next.push(Reverse((follows_hole, entry.ltime, id, first)));
         }
     }
-    let mut room = request.bytes_max.min(BATCH_BYTES_MAX as u64);
+    let bytes_max = BATCH_BYTES_MAX.min(cx.gossip.memory().unsent_stream_bytes());
+    let mut room = request.bytes_max.min(bytes_max as u64);
     while room > 0
         && response.events.len() < EVENTS_MAX
         && let Some(Reverse((follows_hole, _, id, seq))) = next.pop()
