@@ -191,9 +191,9 @@ pub(super) fn process(log: &'static LogControl, config: &Config) -> ProcessFigur
             visit("dns_domain", StatValue::Text(domain));
         }
         let (lost, lost_syslog) = log.dropped();
-        visit("log_lines_left_out", log.ring.left_out().into());
         visit("log_lines_lost", lost.into());
         visit("log_lines_lost_syslog", lost_syslog.into());
+        visit("log_lines_suppressed", log.ring.left_out().into());
         visit("memory_budget_bytes", memory_budget.into());
         visit("start_time", sample.start_time.into());
         visit("version", StatValue::Text(env!("CARGO_PKG_VERSION")));

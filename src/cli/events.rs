@@ -77,7 +77,7 @@ pub(super) fn query(arguments: &Arguments) -> Result {
     let silent: Vec<&str> = silent.collect();
     if !responses.is_empty() && !silent.is_empty() && std::io::stderr().is_terminal() {
         let names = some_names(silent.into_iter());
-        print_error(&format!("Acknowledged without an answer: {names}"));
+        print_error(&format!("Acknowledged without a response: {names}"));
     }
     if request.request_ack {
         print(&format!("Total Acks: {}", acks.values().sum::<usize>()));
@@ -107,11 +107,11 @@ fn check_reached(request: &QueryRequest, answers: &Answers, asked_nobody: bool) 
         let text = format!("Error: no member is named {}", some_names(names));
         return fail(with_hint(
             &text,
-            Some("`{program} members` lists all names"),
+            Some("run `{program} members` to list all members"),
         ));
     }
     if request.request_ack && std::io::stderr().is_terminal() {
-        print_error("No member received the query: check that there are living ones that match");
+        print_error("No member received the query: check that the filters match a live member");
     }
     Ok(())
 }

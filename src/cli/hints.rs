@@ -33,11 +33,11 @@ const AGENT_ERRORS: &[(&str, &str)] = &[
         "the agent does not support this command; it may be an older version or a HashiCorp Serf agent",
     ),
     (
-        "in no allowed network",
+        "not in an allowed network",
         "add this node's network to gossip_allowed_cidrs on the agent that rejected it",
     ),
     (
-        "both nodes need the same key",
+        "both nodes need the same encryption key",
         "run `{program} keys -list` on a member to see the cluster's encryption keys",
     ),
     (

@@ -124,5 +124,8 @@ pub(crate) fn check_allowed(cidrs: &[Cidr], ip: IpAddr) -> Result<(), String> {
     if cidrs.is_empty() || cidrs.iter().any(|cidr| cidr.contains(ip)) {
         return Ok(());
     }
-    Err(format!("{} is in no allowed network", ip.to_canonical()))
+    Err(format!(
+        "{} is not in an allowed network",
+        ip.to_canonical()
+    ))
 }

@@ -55,7 +55,7 @@ impl Gossip {
         cx.counters.bytes_in += packet.len() as u64;
         if let Err(error) = self.members.admission.check_ip(from.ip()) {
             cx.refusals.add(from, PACKET, Reason::NotAllowed);
-            warn!("memberlist: Refusing a packet: {error} from={from}");
+            warn!("memberlist: Rejecting a packet: {error} from={from}");
             return;
         }
         let mut sender = Sender {

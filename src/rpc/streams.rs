@@ -254,7 +254,7 @@ impl Rpc {
         } else if self.monitors.seq_of(id) == Some(to.seq) {
             sessions.connections.counters.dropped_lines += count;
         } else {
-            sessions.connections.counters.dropped_answers += count;
+            sessions.connections.counters.dropped_responses += count;
         }
         match sessions.config.overflow {
             Overflow::Disconnect if lost == count => {

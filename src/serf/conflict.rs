@@ -205,7 +205,7 @@ impl NameConflict {
         let reason = if let Vote::Lost(Tally { answers, ours }) = self.vote {
             warn!("serf: minority in name conflict resolution, quiting [{ours} / {answers}]");
             format!(
-                "another node at {rival} has the name '{name}' ({ours} of {answers} nodes know this one by it)"
+                "another node at {rival} has the name '{name}' ({ours} of {answers} votes were for this node)"
             )
         } else if members.list.has_company() {
             self.rival = Some(rival);
@@ -219,7 +219,9 @@ impl NameConflict {
     /// Handles that the other node with this node's name does not answer. Packets may have been lost, so another vote follows.
     pub(super) fn handle_unrivalled(&mut self, cx: &mut Context) {
         if matches!(self.vote, Vote::Lost(_)) {
-            info!("serf: The winner of the name conflict resolution does not answer; staying");
+            info!(
+                "serf: The winner of the name conflict resolution is not responding; keeping the name"
+            );
             self.vote = Vote::None;
             self.vote_again(cx);
         }
@@ -277,7 +279,7 @@ impl NameConflict {
         }
         let Tally { answers, ours } = tally;
         info!(
-            "serf: {ours} of {answers} votes are for this node in name conflict resolution, and {voters} nodes may vote; staying"
+            "serf: {ours} of {answers} votes in name conflict resolution are for this node ({voters} eligible voters); keeping the name"
         );
         if tally.is_won() {
             self.end_search(cx);

@@ -27,7 +27,7 @@ pub enum FileCommand {
 /// Most changes of the tags, and of the keyring, that can wait for the disk.
 const WAITING_MAX: usize = 128;
 /// Error text for further changes.
-pub(super) const TOO_MANY_WAIT: &str = "too many changes wait for the disk";
+pub(super) const TOO_MANY_WAIT: &str = "too many disk writes are pending";
 
 /// Pending changes of files, and the operations and queries that wait for them.
 #[derive(Debug, Default)]
@@ -167,7 +167,7 @@ impl Files {
                 snapshot.handle_write_error(now);
             }
         } else if failed_before {
-            log::info!("serf: The snapshot is complete again");
+            log::info!("serf: Snapshot writes have recovered");
         }
     }
 

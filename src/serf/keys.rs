@@ -38,7 +38,7 @@ const KEYS_SEEN_MAX: usize = 1024;
 const REQUEST_BYTES: usize = 32;
 /// Longest key as text: 32 bytes in base64.
 const KEY_TEXT_MAX: usize = 44;
-const NO_ANSWER: &str = "no answer in time";
+const NO_ANSWER: &str = "no response before the timeout";
 /// Most operations of other nodes that wait for a proof.
 const DOUBTED_MAX: usize = 64;
 /// How often a node is asked for a proof: many others may ask it at the same time.
@@ -267,7 +267,9 @@ impl KeyManager {
         };
         if !asks {
             let name = &doubted.name;
-            warn!("serf: Ignoring a {name} query, as {asker} {at} does not ask for it now");
+            warn!(
+                "serf: Ignoring a {name} query that {asker} {at} did not confirm; it may have been replayed"
+            );
             cx.act(Action::Drop(doubted.query));
         }
         asks.then_some(doubted)
@@ -306,7 +308,7 @@ impl KeyManager {
         if !silent.is_empty() {
             let names = some_names(silent.iter().map(|name| &**name));
             warn!(
-                "serf: No answer to a key query from {names}: they may lack a key that others use"
+                "serf: No response to a key query from {names}; they may be missing a key that other members use"
             );
         }
         self.end(cx, silent);

@@ -53,12 +53,12 @@ impl Members {
         let name = node.name.clone();
         if node.socket_addr() == cx.gossip.advertise() && self.list.get(&name).is_none() {
             warn!(
-                "serf: {name} announces the address of this node, {}: start both with an address or an interface of their own (-advertise=ADDRESS, -iface=NAME)",
+                "serf: {name} advertises the same address as this node ({}); give each node its own address or interface (-advertise=ADDRESS, -iface=NAME)",
                 node.socket_addr()
             );
         }
         if !self.list.handle_alive(cx.now, alive(node)) {
-            debug!("serf: {name} was removed, but other nodes report it alive: asking it");
+            debug!("serf: {name} was removed, but other nodes report it as alive; probing it");
             cx.gossip.verify(cx.now, &name);
         }
     }
@@ -151,12 +151,12 @@ impl Members {
         self.outage = is_outage;
         if is_outage {
             warn!(
-                "serf: {failed} of {} members have failed: if they still run, check this node's network",
+                "serf: {failed} of {} members have failed: if they are still running, check this node's network",
                 failed + present
             );
         } else {
             info!(
-                "serf: Most of the failed members are back, or gone for good; {failed} are failed"
+                "serf: Most failed members have recovered or been removed; {failed} are still failed"
             );
         }
     }
@@ -177,7 +177,7 @@ impl Members {
             }
             IntentReaction::PassOn => self.remove_missing(cx, node),
             IntentReaction::Removed => warn!(
-                "serf: This node was removed from the cluster (force-leave -prune), though it runs: stop it, or join again"
+                "serf: This node was removed from the cluster (force-leave -prune) but is still running; stop it or join again"
             ),
             IntentReaction::Refute => {
                 debug!("serf: Refuting an older leave intent");
@@ -225,7 +225,7 @@ impl Members {
     /// Stops reconnecting to a missing node that has left or was removed, and drops it from the snapshot.
     fn remove_missing(&self, cx: &mut Context, node: &str) {
         if self.list.get(node).is_none() && cx.gossip.sought_at(node).is_some() {
-            info!("serf: {node} had not rejoined, and was removed");
+            info!("serf: {node} was removed before it rejoined");
             let name: NodeName = node.into();
             cx.gossip.forget_gone(&name);
             cx.act(Action::ForgetNode(name));
@@ -237,7 +237,7 @@ impl Members {
         let missing = self.missing(cx).count();
         if missing > 0 {
             warn!(
-                "serf: {missing} of {count} previously known nodes have not rejoined: {}; looking for them",
+                "serf: {missing} of {count} previously known nodes have not rejoined: {}; trying to reconnect",
                 some_names(self.missing(cx).map(|name| &**name))
             );
         }

@@ -93,7 +93,7 @@ pub enum DecodeError {
     #[error("the message is empty")]
     Empty,
     /// The type is not expected here.
-    #[error("message of type {0} where another was expected")]
+    #[error("unexpected message type {0}")]
     Type(u8),
     /// The body is not MsgPack, or has fields of the wrong type.
     #[error("malformed message: {0}")]
@@ -102,10 +102,10 @@ pub enum DecodeError {
     #[error("malformed list of names")]
     Names,
     /// The header of a relayed message is invalid or incomplete.
-    #[error("malformed header of a message to relay")]
+    #[error("malformed relay header")]
     RelayHeader,
     /// The state in a push/pull is invalid or incomplete.
-    #[error("malformed state of another node")]
+    #[error("malformed remote state")]
     State,
 }
 
@@ -158,7 +158,8 @@ fn node_name<'de: 'a, 'a, D: Deserializer<'de>>(deserializer: D) -> Result<Cow<'
     let name = text(deserializer)?;
     let length = lossless::bytes_len(&name);
     if length > NAME_BYTES_MAX {
-        let error = format_args!("a node's name of {length} bytes, more than {NAME_BYTES_MAX}");
+        let error =
+            format_args!("a node name of {length} bytes exceeds the limit of {NAME_BYTES_MAX}");
         return Err(D::Error::custom(error));
     }
     Ok(name)

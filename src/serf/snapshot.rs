@@ -300,9 +300,7 @@ impl Snapshot {
             (known.cursors, known.horizon) = (BTreeMap::new(), None);
         }
         if unreadable > 0 {
-            log::warn!(
-                "serf: {unreadable} lines of the snapshot could not be read and are ignored"
-            );
+            log::warn!("serf: Ignoring {unreadable} malformed lines in the snapshot");
         }
         Self {
             after_leave,

@@ -65,7 +65,7 @@ impl Sessions {
     pub fn figures(&self) -> RpcFigures {
         RpcFigures {
             streams: self.subscriptions.len() as u64,
-            asked_queries: self.queries.asked() as u64,
+            active_queries: self.queries.asked() as u64,
             pending_queries: self.queries.pending(self.connections.now) as u64,
             ..self.connections.figures()
         }
@@ -78,7 +78,7 @@ impl Sessions {
             clients: figures.clients,
             streams: figures.streams,
             monitors: figures.monitors,
-            asked_queries: figures.asked_queries,
+            active_queries: figures.active_queries,
             pending_queries: figures.pending_queries,
             timers: figures.timers,
             ..RpcFigures::default()

@@ -123,7 +123,7 @@ fn the_metrics_page_is_prometheus_s() {
     for name in [
         "dropped_events",
         "dropped_lines",
-        "dropped_answers",
+        "dropped_responses",
         "events",
     ] {
         value(&format!("serfling_rpc_{name}_total"));

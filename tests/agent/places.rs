@@ -159,11 +159,7 @@ fn files_are_written_wherever_they_are_and_stay_what_they_were() {
                 .map(|(key, _)| key)
                 .collect();
             assert_eq!(keys, [NEW_KEY]);
-            assert!(
-                !agent.log().contains("could not be read"),
-                "{}",
-                agent.log()
-            );
+            assert!(!agent.log().contains("malformed lines"), "{}", agent.log());
         }
     });
 }

@@ -353,7 +353,7 @@ fn an_answer_that_does_not_come_is_explained() {
         assert_eq!(said.contains(why), told, "{said}");
         let silent = if told { " n3\r\n" } else { " n2, n3\r\n" };
         let (_, last) = said_on_terminal
-            .split_once("Acknowledged without an answer:")
+            .split_once("Acknowledged without a response:")
             .unwrap();
         assert!(last.contains(silent), "{last}");
         let why = "No response from 'n2': exit status 3\n";

@@ -62,7 +62,10 @@ fn a_wrong_or_missing_key_is_refused_from_either_side() {
         );
         let said = String::from_utf8_lossy(&output.stdout);
         assert_eq!(said.matches("Failed to join").count(), 1, "{said}");
-        assert!(said.contains("need the same key, by -encrypt"), "{said}");
+        assert!(
+            said.contains("need the same encryption key (-encrypt"),
+            "{said}"
+        );
         let mut stranger = Node::start(outside, "stranger", &[&right]);
         let (count, error) = stranger.join(&[plain.gossip_addr()]);
         println!("{outside:?}, into a cluster without keys: {error:?}");

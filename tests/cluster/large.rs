@@ -89,7 +89,7 @@ fn large_events_and_queries_reach_every_node_within_seconds() {
             }
         }
     }
-    assert_eq!(nodes[0].stat("gossip", "large_failed"), 0);
+    assert_eq!(nodes[0].stat("gossip", "large_messages_failed"), 0);
 }
 
 #[test]

@@ -16,7 +16,7 @@ fn a_node_outside_the_allowed_networks_is_told_so() {
     for kind in [Reference, Serfling] {
         let mut stranger = Node::start(kind, "stranger", &[]);
         let (count, error) = stranger.join(&[closed.gossip_addr()]);
-        let refused = "remote error: 127.0.0.1 is in no allowed network";
+        let refused = "remote error: 127.0.0.1 is not in an allowed network";
         assert!(
             count == 0 && error.as_ref().is_some_and(|error| error.contains(refused)),
             "{kind:?}: {error:?}"

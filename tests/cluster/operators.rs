@@ -69,7 +69,7 @@ fn nodes_of_the_snapshot_that_are_missing_are_named() {
     wait_until("they are named", &mut nodes, |nodes| {
         let log = nodes[1].agent.log();
         log.contains(
-            "2 of 3 previously known nodes have not rejoined: gone, lost; looking for them",
+            "2 of 3 previously known nodes have not rejoined: gone, lost; trying to reconnect",
         )
     });
     let command = |arguments: &[&str]| outcome(&run(Serfling, nodes[1].agent.rpc_port, arguments));
@@ -184,7 +184,8 @@ fn half_of_the_cluster_that_fails_at_once_is_told_as_such() {
         nodes[0].stat("serf", "failed") == 3
     });
     assert_eq!(nodes[0].stat("gossip", "outage"), 1);
-    let said = "serf: 3 of 6 members have failed: if they still run, check this node's network";
+    let said =
+        "serf: 3 of 6 members have failed: if they are still running, check this node's network";
     assert!(
         nodes[0].agent.log().contains(said),
         "{}",
@@ -252,7 +253,7 @@ fn nodes_that_do_not_answer_a_key_operation_are_named() {
     assert_eq!(output.status.code(), Some(1), "{errors}");
     let words: Vec<&str> = errors.split_whitespace().collect();
     assert!(
-        words.starts_with(&["failed:", "b", "no", "answer", "in", "time"]),
+        words.starts_with(&["failed:", "b", "no", "response", "before"]),
         "{errors}"
     );
     assert!(
@@ -261,7 +262,7 @@ fn nodes_that_do_not_answer_a_key_operation_are_named() {
     );
     wait_until("the log names it", &mut nodes, |nodes| {
         let log = nodes[0].agent.log();
-        log.contains("serf: No answer to a key query from b:")
+        log.contains("serf: No response to a key query from b;")
     });
 }
 

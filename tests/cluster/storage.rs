@@ -147,7 +147,7 @@ fn live_through(fault: Fault) -> Outcome {
     drop(lack);
     outcome.repaired = repaired(&mut nodes, &disk);
     // The loop reports it after the disk's thread has finished.
-    let told = |log: &str| log.contains("The snapshot is complete again");
+    let told = |log: &str| log.contains("Snapshot writes have recovered");
     if outcome.repaired {
         wait_for("the repair is told", || told(&nodes[1].agent.log()));
     }
@@ -381,7 +381,7 @@ fn a_restart_on_a_full_disk_finds_back() {
         let (mut monitor, mut told) = (Monitor::of(&nodes[1]), Vec::new());
         wait_for("the fault is logged", || {
             told.extend(monitor.read());
-            let torn = "1 lines of the snapshot could not be read";
+            let torn = "Ignoring 1 malformed lines in the snapshot";
             told.iter().any(|line| line.contains(torn))
         });
     });

@@ -194,7 +194,7 @@ fn stays_away(kind: Kind) {
     a.leave();
     together(PATIENCE, &[&b, &c]);
     let a = one.start(Serfling, "a", &snapshot);
-    a.wait_log("does not rejoin the 2 nodes of the snapshot");
+    a.wait_log("will not rejoin the 2 nodes in the snapshot");
     let info = a.ask("info");
     assert!(info.contains("snapshot_missing = 2"), "{info}");
 }

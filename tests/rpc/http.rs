@@ -161,6 +161,6 @@ fn a_crowd_of_strangers_keeps_nobody_out_who_has_the_key() {
     }
     // They did not have to wait until the others' time was up.
     assert_eq!(client.stat("rpc", "handshake_timeouts"), 0);
-    assert!(client.stat("rpc", "crowded_out") > 50);
+    assert!(client.stat("rpc", "clients_evicted") > 50);
     drop(silent);
 }

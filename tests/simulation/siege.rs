@@ -331,7 +331,7 @@ impl Siege {
         let queries = RECEIVED_MAX + 1024 + ASKED_MAX + 8;
         assert!(held.held <= queries + 1024, "n{node}: {held:?}");
         assert!(
-            clients.asked_queries as usize <= ASKED_MAX,
+            clients.active_queries as usize <= ASKED_MAX,
             "n{node}: {clients:?}"
         );
         assert!(held.gossip.relays <= 1024, "n{node}: {held:?}");

@@ -179,11 +179,11 @@ impl PushPulls {
         // owner of this address.
         let asks_anybody = state.is_join() || state.nodes_left() == 0;
         if !asks_anybody && state.node_bytes() <= LISTED_BYTES_MAX && !state.lists(&members.name) {
-            let error = "it looks for another node, which had this address before";
+            let error = "the request is meant for a node that previously used this address";
             return cx.act(Action::Refuse(id, Reason::NotAllowed, error));
         }
         if written > cx.memory.unsent_stream_bytes() {
-            let error = "too much is being sent";
+            let error = "too much outbound data is queued";
             return cx.act(Action::Refuse(id, Reason::TooMany, error));
         }
         if self.waiting.len() + self.merges.len() >= PUSH_PULLS_MAX {

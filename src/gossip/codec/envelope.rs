@@ -37,7 +37,7 @@ pub const LABEL_BYTES_MAX: usize = 255;
 #[non_exhaustive]
 pub enum LabelError {
     /// The label has this many bytes, which are too many.
-    #[error("a label of {0} bytes, more than {LABEL_BYTES_MAX}")]
+    #[error("the label is {0} bytes, but the limit is {LABEL_BYTES_MAX}")]
     TooLong(usize),
     /// The label in the header is empty.
     #[error("label header cannot be empty when present")]
@@ -216,7 +216,7 @@ pub enum DecompressError {
     #[error("cannot decompress unknown algorithm {0}")]
     Algorithm(u8),
     /// The data are damaged or incomplete.
-    #[error("the compressed data is damaged")]
+    #[error("the compressed data is corrupt")]
     Damaged,
     /// The result is larger than this limit, in bytes.
     #[error("decompressed message is larger than limit ({0})")]

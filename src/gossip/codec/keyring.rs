@@ -84,7 +84,7 @@ pub enum KeyringError {
     #[error("key size must be 16, 24 or 32 bytes")]
     Size,
     /// The ring has no room for another key.
-    #[error("The keyring is full, it has {KEYS_MAX} keys: remove one that is not used any more")]
+    #[error("The keyring is full ({KEYS_MAX} keys); remove a key that is no longer used")]
     Full,
     /// The key is not installed, so it can't be made primary.
     #[error("Requested key is not in the keyring")]
@@ -205,7 +205,7 @@ impl Keyring {
 pub enum KeyringFileError {
     /// It is not a JSON array of strings.
     #[error(
-        "Failed to decode keyring file: expected a JSON list of keys in base64, not this at line {line}, column {column}"
+        "Failed to decode keyring file: expected a JSON array of base64 keys at line {line}, column {column}"
     )]
     Json {
         /// Line of the error.

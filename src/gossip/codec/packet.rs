@@ -65,7 +65,7 @@ pub enum PacketError {
     #[error("missing message type byte")]
     Empty,
     /// It is nested too deeply.
-    #[error("more than {NESTED_DEPTH_MAX} messages within one another")]
+    #[error("messages are nested more than {NESTED_DEPTH_MAX} levels deep")]
     TooDeep,
     /// So many of its messages are missing.
     #[error("Compound request had {0} truncated messages")]
@@ -74,7 +74,7 @@ pub enum PacketError {
     #[error(transparent)]
     Message(#[from] WireError),
     /// It has more messages than a packet may have.
-    #[error("the rest of a packet with more than {MESSAGES_MAX} messages is dropped")]
+    #[error("the packet has more than {MESSAGES_MAX} messages; dropping the rest")]
     TooMany,
 }
 

@@ -236,7 +236,7 @@ impl Probes {
     /// Cancels the current probe without a verdict.
     pub(crate) fn cancel(&mut self, cx: &mut Context) {
         if self.take(cx, None).is_some() {
-            cx.counters.probes_given_up += 1;
+            cx.counters.probes_canceled += 1;
         }
     }
 
@@ -258,7 +258,7 @@ impl Probes {
         let is_direct = probe.fallback.is_none() || from == probe.addr;
         if probe.fallback.is_some() {
             // The round trip of a late or relayed ack says nothing about the distance.
-            cx.counters.probes_rescued += 1;
+            cx.counters.probes_recovered += 1;
             let answer = if is_direct {
                 Answer::Late
             } else {

@@ -70,9 +70,9 @@ impl Gossip {
                 state,
             } => self.handle_conflict(claim, (existing, other), state),
             Change::Disbelieved { ask } => {
-                self.cx.counters.disbelieved += 1;
+                self.cx.counters.implausible_updates += 1;
                 warn!(
-                    "memberlist: Ignoring a claim about {} in incarnation {}: it is too far from the known one",
+                    "memberlist: Ignoring an update about {} with incarnation {}: too far ahead of the known incarnation",
                     claim.node, claim.incarnation
                 );
                 if let Some(id) = ask {
@@ -210,10 +210,10 @@ impl Gossip {
                 return;
             };
             self.paths.forget(node.info.socket_addr());
-            self.cx.counters.unverified_forgotten += 1;
+            self.cx.counters.unverified_evicted += 1;
             let name = node.info.name.clone();
             debug!(
-                "memberlist: Forgetting {name}, which never answered: there are too many like it"
+                "memberlist: Evicting unverified member {name}: too many members have never responded"
             );
             self.cx.emit(GossipEvent::Forgotten(name));
         }

@@ -174,7 +174,7 @@ fn nothing_is_taken_from_or_sent_to_other_networks() {
     else {
         panic!("{commands:?}");
     };
-    assert_eq!(error, "10.0.0.128 is in no allowed network");
+    assert_eq!(error, "10.0.0.128 is not in an allowed network");
     assert_eq!(commands.last(), Some(&NetworkCommand::Close { stream }));
     let mut refused = Vec::new();
     let note = |what: Option<(_, _, &'static str)>, count| refused.push((what.unwrap().2, count));
@@ -186,6 +186,6 @@ fn nothing_is_taken_from_or_sent_to_other_networks() {
     assert_eq!(scene.commands(), []);
     assert_eq!(
         failures(&mut scene),
-        ["Failed to join 10.0.0.128: 10.0.0.128 is in no allowed network"]
+        ["Failed to join 10.0.0.128: 10.0.0.128 is not in an allowed network"]
     );
 }

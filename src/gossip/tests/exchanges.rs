@@ -134,7 +134,7 @@ fn a_join_compares_states_and_is_told() {
                 join,
                 count: 1,
                 failures: vec![
-                    "Failed to resolve bad:port: expected host, host:port, [IPv6]:port or name/host:port".into()
+                    "Failed to resolve bad:port: invalid port \"port\" in address \"bad:port\"; the port must be a number from 0 to 65535".into()
                 ],
             },
         ]
@@ -244,7 +244,9 @@ fn a_host_name_is_looked_up_and_all_its_addresses_are_tried_at_once() {
     };
     let refused = "Failed to join 10.0.0.7: dial tcp 10.0.0.7:80: connect: connection refused";
     assert_eq!(failures[0], refused);
-    assert!(failures[1].starts_with("Failed to join 10.0.0.8: EOF: it closed the connection"));
+    assert!(
+        failures[1].starts_with("Failed to join 10.0.0.8: EOF: the peer closed the connection")
+    );
 }
 
 #[test]

@@ -43,7 +43,7 @@ fn relayed_ack_leaves_the_mark_unchanged() {
     let (_, seq) = next_probe(&mut scene);
     scene.wait(Timing::LAN.probe_timeout);
     ack_from(&mut scene, addr(3), seq, Extensions::default());
-    assert_eq!(scene.gossip.counters().probes_rescued, 1);
+    assert_eq!(scene.gossip.counters().probes_recovered, 1);
     assert_eq!(marks(&scene), (false, 0));
 }
 

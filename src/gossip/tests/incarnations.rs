@@ -38,7 +38,7 @@ fn accusations_far_above_are_neither_believed_nor_passed_on() {
     assert_eq!(state(&scene, "n2"), Some((NodeState::Alive, 1, addr(2))));
     assert_eq!(refutation(&mut scene), None);
     assert_eq!(scene.gossip.queued(Queue::Membership), 0);
-    assert_eq!(scene.gossip.counters().disbelieved, 17);
+    assert_eq!(scene.gossip.counters().implausible_updates, 17);
     // A refutation leaves room for higher incarnations.
     scene.hear(&dead("me", "x", 1 + REACH));
     assert_eq!(refutation(&mut scene), Some(2 + REACH));

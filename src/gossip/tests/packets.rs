@@ -237,7 +237,7 @@ fn large_messages_that_wait_are_bounded() {
     for _ in 0..200 {
         scene.gossip.send_user(scene.now, addr(2), "n2", &longest);
     }
-    assert!(scene.gossip.counters().large_failed > 50);
+    assert!(scene.gossip.counters().large_messages_failed > 50);
     let refused = scene.gossip.check_room(&longest);
     assert!(matches!(refused, Err(LargeError::TooMany { .. })));
     let size = longest.len() + 1;

@@ -192,7 +192,7 @@ fn a_late_turn_blames_nobody() {
     scene.now += Duration::from_secs(100);
     scene.gossip.handle_timeout(scene.now);
     assert_eq!(state(&scene, last(target)), NodeState::Alive);
-    assert_eq!(scene.gossip.counters().late_turns, 1);
+    assert_eq!(scene.gossip.counters().loop_stalls, 1);
     assert_eq!(scene.gossip.health_score(), 7);
 }
 

@@ -68,7 +68,7 @@ fn of_too_many_unverified_nodes_some_are_forgotten_and_nobody_who_answered() {
     );
     let forgotten = names_forgotten(&mut scene);
     assert_eq!(forgotten.len(), 900);
-    assert_eq!(scene.gossip.counters().unverified_forgotten, 900);
+    assert_eq!(scene.gossip.counters().unverified_evicted, 900);
     // Nodes that are declared dead are still unverified.
     for number in 900..1000 {
         let name = short(number);

@@ -111,7 +111,7 @@ impl StreamedMessages {
         targets: &[SocketAddr],
     ) -> bool {
         if !self.has_room(cx, message.len(), targets.len()) {
-            cx.counters.large_failed += 1;
+            cx.counters.large_messages_failed += 1;
             return false;
         }
         // There is room for the header too: a buffer that grows leaves a copy in freed memory.
@@ -163,7 +163,7 @@ impl StreamedMessages {
     /// Handles a stream that failed before its message was written. It is retried.
     pub(crate) fn handle_failed(&mut self, cx: &mut Context, stream: StreamId, error: &str) {
         debug!("memberlist: Failed to send a message: {error}");
-        cx.counters.large_failed += 1;
+        cx.counters.large_messages_failed += 1;
         if let Some(mut send) = self.opening.remove(&stream) {
             send.bytes = send.message.len() + TARGET_BYTES;
             send.tries += 1;

@@ -45,8 +45,12 @@ impl Gossip {
     pub(in crate::gossip) fn accept_request(&mut self, stream: StreamId, request: Vec<u8>) {
         let cx = &mut self.cx;
         if self.streams.written() > cx.memory.unsent_stream_bytes() {
-            self.streams
-                .fail(cx, stream, Reason::TooMany, "too much is being sent");
+            self.streams.fail(
+                cx,
+                stream,
+                Reason::TooMany,
+                "too much outbound data is queued",
+            );
         } else {
             cx.emit(GossipEvent::Request(
                 stream,

@@ -391,7 +391,8 @@ impl Streams {
             }
             Err(error) if is_http(bytes) => {
                 self.write_bytes(cx, id, NO_HTTP.as_bytes().to_vec());
-                let text = "got an HTTP request; http_addr is for those";
+                let text =
+                    "received an HTTP request on the gossip port; HTTP is served on http_addr";
                 self.fail(cx, id, Reason::of(&error), text);
             }
             // The client ends the stream: Serf's may miss the answer if it ends at once.
@@ -467,7 +468,7 @@ impl Streams {
             _ => false,
         };
         if !belongs {
-            let error = "a message that does not belong there";
+            let error = "unexpected message type for this connection";
             return self.fail(cx, id, Reason::Malformed, error);
         }
         let purpose = if id.is_accepted() {
@@ -518,11 +519,11 @@ impl Streams {
             (Role::Closing, _) => None,
             (_, error) if !stream.connected => {
                 let peer = stream.peer;
-                let error = error.unwrap_or("it was closed");
+                let error = error.unwrap_or("connection closed");
                 Some(format!("dial tcp {peer}: connect: {error}"))
             }
             (Role::Opened(Purpose::Exchange(_) | Purpose::Proof { .. }), None) => Some(
-                "EOF: it closed the connection without an answer; it may have other keys, or another label"
+                "EOF: the peer closed the connection without responding; it may use a different encryption key or label"
                     .to_owned(),
             ),
             (_, error) => Some(error.unwrap_or("EOF").to_owned()),

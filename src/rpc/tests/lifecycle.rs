@@ -25,7 +25,7 @@ fn client_disconnect_cleans_up_all_resources() {
         (
             resources.streams,
             resources.monitors,
-            resources.asked_queries,
+            resources.active_queries,
             resources.pending_queries
         ),
         (2, 1, 1, 2)

@@ -45,13 +45,15 @@ pub enum Rejected {
     #[error("unsupported ping version {0}, expected {VERSION}")]
     Version(u8),
     /// The other node's coordinate can't be decoded.
-    #[error("no coordinate in the ping's answer: {0}")]
+    #[error("malformed coordinate in ack: {0}")]
     Malformed(#[from] rmp_serde::decode::Error),
     /// The other node's coordinate is impossible.
-    #[error("other dimensions, a part above {PART_MAX}, or a negative height or error")]
+    #[error(
+        "invalid coordinate: wrong dimensionality, a component above {PART_MAX}, or a negative height or error"
+    )]
     Invalid,
     /// The round-trip time is implausible.
-    #[error("a round trip of {0:?} is over 10 s")]
+    #[error("round-trip time of {0:?} exceeds 10s")]
     RoundTrip(Duration),
 }
 

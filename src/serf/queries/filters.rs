@@ -28,7 +28,7 @@ pub(crate) struct QueryFilters {
 /// Why a filter rejects all nodes.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FilterError {
-    #[error("failed to decode a query's filter: {0}")]
+    #[error("failed to decode query filter: {0}")]
     Decode(#[from] DecodeError),
     /// The expression can be of any length; the error quotes only the relevant part.
     #[error("failed to compile filter regex: {0}")]

@@ -128,7 +128,7 @@ impl OutgoingQueries {
         {
             self.ignored += 1;
             debug!(
-                "serf: reply of {} that does not count (LTime: {})",
+                "serf: ignoring a duplicate or unexpected reply from {} (LTime: {})",
                 answer.from, answer.ltime
             );
             return None;

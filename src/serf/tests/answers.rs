@@ -22,7 +22,7 @@ fn an_acknowledgement_that_nobody_asked_for_is_not_kept() {
         scene.hear(answer("n2", query, b"", FLAG_ACK));
         let told = scene.outputs();
         assert_eq!(told.len(), usize::from(request_ack), "{told:?}");
-        assert_eq!(figure(&scene, "answers_ignored"), u64::from(!request_ack));
+        assert_eq!(figure(&scene, "responses_ignored"), u64::from(!request_ack));
     }
 }
 

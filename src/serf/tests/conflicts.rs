@@ -252,7 +252,7 @@ fn only_living_members_vote_and_each_once() {
     }
     scene.handle_from(addr(4), answer("n4", query, &vote(1), 0));
     assert!(!evicted(&mut scene));
-    assert_eq!(figure(&scene, "answers_ignored"), 105);
+    assert_eq!(figure(&scene, "responses_ignored"), 105);
 }
 
 #[test]

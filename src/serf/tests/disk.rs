@@ -99,7 +99,7 @@ fn a_disk_that_hangs_makes_a_bounded_number_of_changes_wait() {
         number += 1;
         assert!(number < 10_000, "there is no bound");
     };
-    let error = "too many changes wait for the disk".to_owned();
+    let error = "too many disk writes are pending".to_owned();
     assert_eq!(
         refused,
         Outcome::Done(Err(ClusterError::TagsNotWritten(error)))

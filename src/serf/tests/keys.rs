@@ -88,7 +88,7 @@ fn key_operations_run_one_after_the_other_and_count_who_answered() {
     let report = KeyReport {
         nodes: 2,
         responses: 1,
-        messages: vec![("n2".to_owned(), "no answer in time".to_owned())],
+        messages: vec![("n2".to_owned(), "no response before the timeout".to_owned())],
         not_persisted: vec!["me".to_owned()],
         ..KeyReport::default()
     };
@@ -225,7 +225,7 @@ fn many_changes_at_once_are_written_together() {
     // One write is in progress; a limited number of changes wait for the next, and the rest get an error.
     assert_eq!(writes, 1);
     let refused = answers.iter().filter(|answer| !answer.result);
-    let refused = refused.filter(|answer| answer.message.contains("too many changes wait"));
+    let refused = refused.filter(|answer| answer.message.contains("too many disk writes"));
     assert!(refused.count() > 500);
     scene.serf.file_written(scene.now, Ok(()));
     assert!(matches!(

@@ -105,13 +105,13 @@ fn figures_say_what_is_kept_and_what_had_to_make_way() {
     }
     let mut shown = Vec::new();
     let mut show = |name: &'static str, figure: StatValue<'_>| {
-        if ["queries_received", "queries_displaced"].contains(&name) {
+        if ["queries_received", "queries_evicted"].contains(&name) {
             shown.push((name, figure.to_string()));
         }
     };
     scene.serf.visit_stats(&mut show);
     scene.serf.visit_counters(&mut show);
-    let expected = [("queries_displaced", "4"), ("queries_received", "1")];
+    let expected = [("queries_evicted", "4"), ("queries_received", "1")];
     let expected = expected.map(|(name, value)| (name, value.to_owned()));
     assert_eq!(shown, expected);
 }

@@ -31,7 +31,7 @@ fn members_removed_to_make_room_are_reported_and_may_return() {
         }
     };
     scene.serf.visit_counters(&mut show);
-    let expected = [("unverified_forgotten", "3"), ("unverified_nodes", "2")];
+    let expected = [("unverified_evicted", "3"), ("unverified_nodes", "2")];
     assert_eq!(
         shown,
         expected.map(|(name, value)| (name, value.to_owned()))

@@ -219,7 +219,7 @@ impl Connections {
     pub(crate) fn crowd_out(&mut self, service: Service) {
         let mut groups = self.unauthenticated[first_group(service)..].iter_mut();
         if let Some(oldest) = groups.find_map(BTreeSet::pop_first) {
-            self.counters.crowded_out += 1;
+            self.counters.clients_evicted += 1;
             debug!(client = oldest.number(); "agent.ipc: Closing the oldest unauthenticated connection to make room for a new one");
             self.closing.push(oldest);
         }

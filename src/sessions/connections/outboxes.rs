@@ -398,7 +398,7 @@ impl Connections {
                 session.outbox.clear(&mut self.shared);
                 session.inbox = Vec::new();
                 self.count_request(id, 0);
-                self.counters.crowded_out += 1;
+                self.counters.clients_evicted += 1;
                 self.closing.push(id);
             }
         }

@@ -265,7 +265,7 @@ fn nesting_is_bounded_in_depth_and_bytes() {
         depths[NESTED_DEPTH_MAX],
         (vec![b"\x08x".to_vec()], Vec::new())
     );
-    let too_deep = "more than 4 messages within one another".to_owned();
+    let too_deep = "messages are nested more than 4 levels deep".to_owned();
     assert_eq!(depths[NESTED_DEPTH_MAX + 1], (Vec::new(), vec![too_deep]));
     // Each of them would expand to many bytes.
     let bomb = compress(&vec![8; DECOMPRESSED_BYTES_MAX], false).unwrap();
