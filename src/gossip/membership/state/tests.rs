@@ -247,16 +247,10 @@ fn a_node_that_comes_back_after_an_upgrade_has_its_new_versions() {
 fn distant_incarnations_are_only_believed_from_the_node_itself() {
     let far = 5 + 2 * REACH;
     let mut scene = Scene::new();
-    let implausible_updates = |ask| Change::Disbelieved { ask };
-    assert_eq!(scene.apply(&suspect("n2", far)), implausible_updates(None));
-    assert_eq!(
-        scene.apply(&dead("n2", "x", far)),
-        implausible_updates(None)
-    );
-    assert_eq!(
-        scene.apply(&alive("n2", 2, far)),
-        implausible_updates(Some(N2))
-    );
+    let implausible = |ask| Change::Disbelieved { ask };
+    assert_eq!(scene.apply(&suspect("n2", far)), implausible(None));
+    assert_eq!(scene.apply(&dead("n2", "x", far)), implausible(None));
+    assert_eq!(scene.apply(&alive("n2", 2, far)), implausible(Some(N2)));
     assert_eq!(scene.state("n2"), (NodeState::Alive, 5));
     assert_eq!(
         scene.apply_trusting(&alive("n2", 2, far), Trust::Own),
@@ -343,17 +337,17 @@ proptest! {
 
 #[test]
 fn a_claim_is_disbelieved_if_it_is_out_of_reach() {
-    let implausible_updates = Change::Disbelieved { ask: Some(N2) };
+    let implausible = Change::Disbelieved { ask: Some(N2) };
     for (known, claimed, expected) in [
         (5, 5, Change::Nothing),
         (5, 6, LIVES),
         (5, 4, Change::Nothing),
         (5, 5 + REACH, LIVES),
-        (5, 6 + REACH, implausible_updates.clone()),
-        (6 + REACH, 5, implausible_updates.clone()),
+        (5, 6 + REACH, implausible.clone()),
+        (6 + REACH, 5, implausible.clone()),
         (5 + REACH, 5, Change::Nothing),
-        (0, u32::MAX, implausible_updates.clone()),
-        (u32::MAX, 0, implausible_updates),
+        (0, u32::MAX, implausible.clone()),
+        (u32::MAX, 0, implausible),
         (u32::MAX - 1, u32::MAX, LIVES),
     ] {
         let mut scene = Scene::new();
