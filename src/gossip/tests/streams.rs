@@ -85,6 +85,18 @@ fn incomplete_streams_are_shed_in_favor_of_a_smaller_one() {
 }
 
 #[test]
+fn complete_requests_that_wait_for_an_answer_are_bounded() {
+    let mut scene = small_host();
+    let request = join_request(50 * KIB);
+    for number in 0..40 {
+        let stream = accept(&mut scene, number);
+        receive(&mut scene, stream, &request);
+    }
+    assert!(scene.gossip.held_bytes() <= scene.gossip.memory().stream_bytes());
+    assert_eq!(scene.gossip.counters().streams_shed, 20);
+}
+
+#[test]
 fn state_above_the_budget_is_rejected_by_its_declared_length() {
     let mut scene = small_host();
     let request = join_request(scene.gossip.memory().stream_message_bytes() + 1);

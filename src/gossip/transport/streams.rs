@@ -380,6 +380,13 @@ impl Streams {
         }
         stream.progress.handle_received(cx.now, bytes.len());
         match stream.reader.handle_received(&cx.envelope, bytes) {
+            // A short compressed request can be complete before any check of incomplete streams has seen it.
+            Ok(Some(StreamMessage::PushPull(state)))
+                if state.held() > LITTLE_BYTES
+                    && state.held() + held_elsewhere > cx.memory.stream_bytes() =>
+            {
+                self.fail_over_budget(cx, id);
+            }
             Ok(Some(message)) => self.deliver(cx, id, message),
             Ok(None) => {
                 if stream.reader.is_busy() && !self.busy.contains(&id) {
@@ -399,7 +406,8 @@ impl Streams {
             Err(error) => match no_rpc(bytes, "gossip", "rpc_addr, by default port 7373") {
                 Some(answer) => {
                     // One reply is enough, and the reader must not keep what it has rejected.
-                    stream.reader = StreamReader::new(StreamEnd::Opener);
+                    let bytes_max = cx.memory.stream_message_bytes();
+                    stream.reader = StreamReader::with_limit(StreamEnd::Opener, bytes_max);
                     if stream.written == 0 {
                         self.write_bytes(cx, id, answer);
                     }
@@ -418,13 +426,17 @@ impl Streams {
             let sizes = inbound.map(|(id, stream)| (stream.reader.held(), *id));
             let largest = sizes.max().filter(|(held, _)| *held > LITTLE_BYTES);
             let victim = largest.map_or(grown, |(_, id)| id);
-            cx.counters.streams_shed += 1;
-            let error = "the memory budget for gossip streams is exhausted";
-            self.fail(cx, victim, Reason::TooMany, error);
+            self.fail_over_budget(cx, victim);
             if victim == grown {
                 return;
             }
         }
+    }
+
+    fn fail_over_budget(&mut self, cx: &mut Context, id: StreamId) {
+        cx.counters.streams_shed += 1;
+        let error = "the memory budget for gossip streams is exhausted";
+        self.fail(cx, id, Reason::TooMany, error);
     }
 
     /// Continues with the stream that has waited longest.
