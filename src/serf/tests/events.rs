@@ -247,10 +247,7 @@ fn large_states_leave_little_behind_and_a_newcomer_hears_of_late_events() {
         let kept = figure(&scene, "event_history_bytes") as usize;
         assert!(kept <= SerfConfig::new("me", addr(1)).event_history_bytes_max);
     }
-    scene
-        .serf
-        .user_event(scene.now, "late", b"", false)
-        .unwrap();
+    scene.hear(|out| user_event(2401, "late").encode(out));
     let state = scene.state();
     assert!(state.len() < USER_STATE_BYTES_MAX, "{}", state.len());
     let mut newcomer = Scene::new();
