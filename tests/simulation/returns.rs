@@ -251,7 +251,9 @@ fn a_node_that_has_lost_its_snapshot_does_nothing_of_the_past_again() {
             let message = Message::User(&message).to_bytes();
             world.inject(2, World::addr(0), message);
         }
-        world.run(SECOND / 10);
+        // The node holds the messages until it has met a member, but for no more than two seconds.
+        world.run(SECOND);
+        world.join(2, 1);
         world.run_until(30 * SECOND, World::converged);
         world.run(40 * SECOND);
         assert_eq!(times(&world, 2, "early"), 0);
