@@ -42,6 +42,7 @@ use super::syslog::Facility;
 use crate::gossip::Timing;
 use crate::gossip::codec::keyring::{self, decode_base64};
 use crate::gossip::codec::packet::PACKET_BYTES_MAX;
+use crate::gossip::timing::{TIME_MAX, TIME_MIN};
 use crate::model::{JoinAddress, MemoryBudget, Tags};
 use crate::util::address::{AddrError, AddrParts, DEFAULT_GOSSIP_PORT, RpcAddr};
 use crate::util::log_ring::{Level, level_of};
@@ -158,7 +159,12 @@ impl Config {
     /// The profile's timing, with the timing options applied.
     pub fn timing(&self) -> Timing {
         let profile = self.profile.timing();
-        let reconnect_interval = Some(self.reconnect_interval).filter(|time| !time.is_zero());
+        // Serf accepts any value for this option, so it is clamped instead of rejected.
+        let reconnect_interval = if self.reconnect_interval.is_zero() {
+            profile.reconnect_interval
+        } else {
+            self.reconnect_interval.clamp(TIME_MIN, TIME_MAX)
+        };
         Timing {
             probe_interval: self.probe_interval,
             probe_timeout: self.probe_timeout,
@@ -168,7 +174,7 @@ impl Config {
             broadcast_rate: self.broadcast_rate,
             retransmit_mult: self.retransmit_mult,
             push_pull_interval: self.push_pull_interval,
-            reconnect_interval: reconnect_interval.unwrap_or(profile.reconnect_interval),
+            reconnect_interval,
             ..profile
         }
     }
@@ -188,7 +194,6 @@ impl Config {
             (self.probe_interval, self.probe_timeout) = (valid.probe_interval, valid.probe_timeout);
             self.gossip_interval = valid.gossip_interval;
             self.push_pull_interval = valid.push_pull_interval;
-            self.reconnect_interval = valid.reconnect_interval;
         } else if timing.gossip_interval > timing.suspicion_min(1) {
             let [interval, timeout] =
                 [timing.gossip_interval, timing.suspicion_min(1)].map(format_duration);

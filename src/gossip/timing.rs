@@ -11,8 +11,8 @@ use crate::model::{InvalidField, StreamId, check_within};
 use crate::util::timer_wheel::TimerWheel;
 
 /// Bounds of intervals and timeouts. The timer wheel counts milliseconds; a year times all multipliers is still a time.
-const TIME_MIN: Duration = Duration::from_millis(1);
-const TIME_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+pub(crate) const TIME_MIN: Duration = Duration::from_millis(1);
+pub(crate) const TIME_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// Highest multiplier, and most nodes that a gossip round or an indirect probe goes to.
 const FACTOR_MAX: u32 = 1000;
 /// Valid values of [`Timing::broadcast_rate`].

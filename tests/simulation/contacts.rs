@@ -120,7 +120,7 @@ fn a_cluster_survives_cuts_in_one_direction() {
 #[test]
 fn a_seed_may_stand_for_several_nodes() {
     let balancer = addr(99);
-    for (seeds, balanced) in [("host-0+1+2+3", false), (&*balancer, true)] {
+    for (seeds, balanced) in [("host-0-1-2-3", false), (&*balancer, true)] {
         let mut world = World::new(8);
         world.balancer = Some((World::addr(99), (0..4).collect())).filter(|_| balanced);
         // Pairs that do not reach each other at first.

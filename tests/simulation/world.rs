@@ -798,7 +798,7 @@ impl World {
                 let alias = self.hosts.get(&*host);
                 let host = alias.map_or(host, |node| format!("host-{node}"));
                 // A node's host has the same name as the node. A name may have several addresses.
-                let numbers = host.strip_prefix("host-").unwrap_or_default().split('+');
+                let numbers = host.strip_prefix("host-").unwrap_or_default().split('-');
                 let address = |text: &str| Ok(self.address(text.parse()?).ip());
                 let result: Result<_, std::num::ParseIntError> = numbers.map(address).collect();
                 let result = result.map_err(|_| "no such host".to_owned());
