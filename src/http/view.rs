@@ -168,7 +168,7 @@ const PAGE: &str = include_str!("ui.html");
 const POLICY: &str = concat!(
     "default-src 'none'; ",
     "style-src 'sha256-QtiLeE69MevcV3ImP20ln9bkbns907CBdoy/xJ7FpgE='; ",
-    "script-src 'sha256-h4c2LBe2Xtn4BrMvnnAZGxe8lO+TebQxT5uKgjq3l3g='; ",
+    "script-src 'sha256-Rz7A4eaBCYhUD7ggltNp87bDdCJIQRTBjUnm8bUJCKQ='; ",
     "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 );
 
