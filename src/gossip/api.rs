@@ -1,4 +1,4 @@
-//! What the layer above asks of [`Gossip`], and what it may know.
+//! The interface of [`Gossip`] for the delegate: commands and accessors.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -151,13 +151,13 @@ impl Gossip {
         }
     }
 
-    /// Stops looking for others and doubting them, because this node leaves.
+    /// Stops reconnecting and validating claims, because this node is leaving.
     pub fn stop_looking(&mut self) {
         self.validator.stop(&mut self.cx);
         self.reconnect.stop();
     }
 
-    /// Asks a node from `at` on whether it lives, whatever others say. [`GossipEvent::Verified`] follows if it does.
+    /// Challenges a member from `at` on, regardless of what other nodes claim. [`GossipEvent::Verified`] follows if it answers.
     pub fn verify(&mut self, at: Instant, name: &str) {
         if let Some(id) = self.members.set_unanswered(name) {
             self.validator
@@ -321,7 +321,7 @@ impl Gossip {
         &self.cx.journal
     }
 
-    /// Since when nobody answers this node, and whether pings arrive meanwhile.
+    /// If this node is isolated: since when, and whether pings have arrived since then.
     pub(crate) fn silence(&self, now: Instant) -> Option<(Instant, bool)> {
         let patience = self.cx.timing.probe_timeout;
         self.probes.isolation(now, patience)

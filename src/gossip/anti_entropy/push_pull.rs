@@ -32,44 +32,44 @@ const LISTED_BYTES_MAX: usize = 1024 * 1024;
 /// Waiting requests are answered with the same encoded state up to this total, in bytes before compression.
 pub(crate) const SHARED_BYTES_MAX: usize = 1024 * 1024;
 
-/// A new node tries so often to ask members that answer its pings.
+/// Number of failed push/pulls after which a new node trusts unsolicited states.
 const UNASKED_MAX: u8 = 5;
 /// How much of a state is searched for its sender, in bytes: about 100 nodes.
 const SEARCHED_BYTES: usize = 16 * 1024;
 
-/// A push/pull that another node has begun, and that is not answered yet.
+/// An incoming push/pull that has not been answered yet.
 struct Request {
     from: SocketAddr,
     state: PushPull,
 }
 
-/// Whether a member has told this node of the cluster on a stream that this node has opened.
+/// Whether this node has received a state that it requested itself.
 ///
-/// Anybody can record a state, and send it to a new node later: that would take old events and queries for news. So when a new node
-/// is contacted, it asks a member first, and those that contact it wait. [`proofs`](crate::gossip::join::proofs) says what counts then.
+/// An unsolicited state may be a replay, which would make a node that has just started accept old events and queries. Such a node
+/// therefore pulls a member's state first, and requests wait meanwhile. See also [`proofs`](crate::gossip::join::proofs).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum FirstContact {
     #[default]
     None,
-    /// A member is asked, until this time. It may be out of reach, though it reaches this node.
+    /// A pull is in progress. It has a deadline, because TCP may work in one direction only.
     Asking(Instant),
     Over,
 }
 
-/// The push/pulls of this node, and those of others with it.
+/// The incoming push/pulls, and the states that wait to be merged.
 #[derive(Default)]
 pub(crate) struct PushPulls {
     pub(crate) merges: Merges,
     first_contact: FirstContact,
-    /// Whether a member has told of the cluster when this node asked it.
+    /// Whether this node has merged a state that it requested, or has given up on that.
     is_told: bool,
-    /// How often a member that answers pings could not be asked.
+    /// Number of failed push/pulls with members that answer pings.
     unasked: u8,
     /// How often this node has sent its state.
     states_sent: u64,
     requests: HashMap<StreamId, Request>,
-    /// Those for which this node's state was not asked for yet. The latest is answered first: when there are too many, the others
-    /// have given up before their turn.
+    /// The requests for which no state has been encoded yet. They are served last in, first out, because under overload the oldest
+    /// have timed out already.
     waiting: VecDeque<StreamId>,
     /// Number of iterations that must begin before the next state is encoded for a request.
     cooldown: u8,
@@ -108,18 +108,18 @@ impl PushPulls {
         !self.waiting.is_empty() && !self.is_asking() || self.merges.has_work()
     }
 
-    /// Whether this new node asks a member about the cluster, and answers nobody until it knows.
+    /// Whether requests have to wait for the first contact.
     const fn is_asking(&self) -> bool {
         matches!(self.first_contact, FirstContact::Asking(_))
     }
 
-    /// Whether the next member that tells of the cluster has to [prove](crate::gossip::join::proofs) that it speaks now.
+    /// Whether the partner of the next push/pull has to answer a [nonce challenge](crate::gossip::join::proofs) first.
     pub(crate) fn needs_proof(&self, cx: &Context) -> bool {
         !self.is_told && cx.envelope.keyring().is_some()
     }
 
-    /// Handles that a member that answers pings could not be asked. Others may reach this node by streams, and it may reach nobody:
-    /// after some tries it has to believe what they say.
+    /// Handles a failed push/pull with a member that answers pings. A node without outgoing TCP eventually has to trust unsolicited
+    /// states.
     pub(crate) const fn handle_unasked(&mut self) {
         self.unasked = self.unasked.saturating_add(1);
         if self.unasked >= UNASKED_MAX {
@@ -127,7 +127,7 @@ impl PushPulls {
         }
     }
 
-    /// Handles that this node knows as much of the cluster as members tell it.
+    /// Ends the first contact, whether or not it has succeeded.
     pub(crate) const fn handle_first_contact(&mut self) {
         self.first_contact = FirstContact::Over;
     }
@@ -166,7 +166,7 @@ impl PushPulls {
         }
     }
 
-    /// Handles a push/pull that another node has begun, while so many bytes wait to be written to streams.
+    /// Handles an incoming push/pull. `written` is the number of bytes that wait to be written to streams.
     pub(crate) fn handle_request(
         &mut self,
         cx: &mut Context,
@@ -177,8 +177,8 @@ impl PushPulls {
     ) {
         // Anyone may join, or pull with an empty request. Any other request must list this node, or it was meant for the previous
         // owner of this address.
-        let asks_anybody = state.is_join() || state.nodes_left() == 0;
-        if !asks_anybody && state.node_bytes() <= LISTED_BYTES_MAX && !state.lists(&members.name) {
+        let is_for_any_node = state.is_join() || state.nodes_left() == 0;
+        if !is_for_any_node && state.node_bytes() <= LISTED_BYTES_MAX && !state.lists(&members.name) {
             let error = "the request is meant for a node that previously used this address";
             return cx.act(Action::Refuse(id, Reason::NotAllowed, error));
         }
@@ -211,13 +211,13 @@ impl PushPulls {
         }
     }
 
-    /// Whether a node joins by the push/pull that it began on this stream.
+    /// Whether the request on this stream is a join; `None` if the stream has no request.
     pub(crate) fn joins(&self, id: StreamId) -> Option<bool> {
         let request = self.requests.get(&id)?;
         Some(request.state.is_join())
     }
 
-    /// Notes that this node's state was sent on a stream. Returns the state of the other node, if that one began the push/pull.
+    /// Records that this node's state was sent on a stream. Returns the request, if the other node started the push/pull.
     pub(crate) fn take_answered(&mut self, id: StreamId) -> Option<(SocketAddr, PushPull)> {
         self.states_sent += 1;
         let request = self.requests.remove(&id)?;
@@ -236,7 +236,7 @@ impl PushPulls {
     }
 }
 
-/// A member to ask about the cluster: the one that has sent this state, if it can be told from the others.
+/// Chooses the member for the first contact: the sender of this state if its address matches, otherwise a random one.
 fn member_to_ask(
     cx: &mut Context,
     members: &Members,

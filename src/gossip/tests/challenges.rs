@@ -12,16 +12,19 @@ use crate::gossip::codec::stream::StreamEnd;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Advances the clock while the nodes at `answering` ack their pings.
+/// Advances the clock while the nodes at `answering` ack their pings, and nack indirect pings.
 fn run(scene: &mut Scene, time: Duration, answering: &[SocketAddr]) {
     let end = scene.now + time;
     while scene.now < end {
         scene.wait(Duration::from_millis(50));
         for (to, message) in scene.packets() {
-            if let Ok(Message::Ping(ping)) = Message::decode(&message)
-                && answering.contains(&to)
-            {
-                scene.hear(&Message::Ack(Ack::new(ping.seq, b"")));
+            let response = match Message::decode(&message) {
+                Ok(Message::Ping(ping)) => Message::Ack(Ack::new(ping.seq, b"")),
+                Ok(Message::IndirectPing(request)) => Message::Nack(request.seq),
+                _ => continue,
+            };
+            if answering.contains(&to) {
+                scene.hear(&response);
             }
         }
     }

@@ -5,7 +5,6 @@ use std::collections::HashSet;
 use super::*;
 use crate::gossip::codec::packet::PACKET_BYTES_BUDGET;
 use crate::gossip::dissemination::direct::{HEADER_BYTES, RECEIVERS_MAX};
-use crate::gossip::membership::table::Implementation;
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -26,7 +26,7 @@ use crate::gossip::codec::envelope::{Envelope, EnvelopeConfig};
 use crate::gossip::codec::message::{Ack, Claim, Message, Ping, Versions};
 use crate::gossip::codec::packet::PacketScratch;
 use crate::gossip::dissemination::BroadcastOptions;
-use crate::gossip::membership::table::NodeTable;
+use crate::gossip::membership::table::{Implementation, NodeTable};
 use crate::gossip::timing::Timing;
 use crate::gossip::*;
 use crate::model::{NetworkCommand, NetworkEvent, NodeInfo, StreamId};
@@ -98,6 +98,13 @@ impl Scene {
         scene.events();
         scene.packets();
         scene
+    }
+
+    /// Marks all members as Serf agents, so that a direct send is not accompanied by pings that identify them.
+    fn among_serf_agents(mut self) -> Self {
+        let nodes = &mut self.gossip.members.nodes;
+        (1..nodes.len()).for_each(|id| nodes.set_implementation(id as u32, Implementation::Serf));
+        self
     }
 
     /// Handles an event of the network.

@@ -23,7 +23,7 @@ fn handled(scene: &mut Scene, by: u8) -> Vec<String> {
 
 #[test]
 fn queued_messages_share_a_packet_in_the_order_that_memberlist_handles() {
-    let mut scene = Scene::quietly_among(3);
+    let mut scene = Scene::quietly_among(3).among_serf_agents();
     scene.wait(Duration::from_secs(3));
     handled(&mut scene, 2);
     for text in [b"1", b"2", b"3"] {

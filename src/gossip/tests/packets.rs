@@ -152,7 +152,7 @@ fn every_reason_to_refuse_a_packet_is_counted() {
 #[test]
 fn large_broadcasts_go_over_streams_to_all_or_are_forwarded_to_a_few() {
     for (direct, receivers) in [(true, 5), (false, 3)] {
-        let mut scene = Scene::quietly_among(5);
+        let mut scene = Scene::quietly_among(5).among_serf_agents();
         scene.wait(Duration::from_secs(5));
         scene.commands();
         let (token, now) = (BroadcastToken(4), scene.now);
@@ -429,8 +429,8 @@ fn a_packet_with_too_many_messages_is_dropped_from_there_on() {
 #[test]
 fn timers_that_are_due_at_once_have_more_than_one_turn() {
     let mut scene = Scene::quietly_among(2);
-    // Indirect pings for a thousand nodes, all without an ack.
-    for seq in 0..1000 {
+    // Indirect pings for one node, all without an ack.
+    for seq in 0..20 {
         scene.hear(&Message::IndirectPing(codec::message::Ping {
             seq,
             target: Some(addr(3).ip()),
@@ -441,6 +441,7 @@ fn timers_that_are_due_at_once_have_more_than_one_turn() {
         }));
     }
     scene.packets();
+    scene.gossip.set_clock(Clock::Real(crate::util::work::late));
     scene.now += Duration::from_secs(1);
     let (mut turns, mut nacks) = (0, 0);
     while scene
@@ -453,7 +454,7 @@ fn timers_that_are_due_at_once_have_more_than_one_turn() {
         nacks += scene.packets().len();
     }
     assert!(turns > 1, "{turns}");
-    assert!(nacks >= 1000, "{nacks}");
+    assert!(nacks >= 20, "{nacks}");
 }
 
 /// Anybody can name any address in a packet.
