@@ -172,13 +172,16 @@ impl Gossip {
         let member = members.at(name, addr);
         if let Some(id) = member {
             members.nodes.set_implementation(id, implementation);
+            if sender.knows_this_node {
+                self.greetings.handle_ping(cx, members);
+            }
             if members
                 .get(id)
                 .is_some_and(|it| it.state != NodeState::Alive)
             {
                 cx.note(members, name, Note::Heard(sender.addr.ip()));
             }
-        } else if members.named(name).is_none() {
+        } else if !name.is_empty() && members.named(name).is_none() {
             // A member that has just left may ping one last time, and must not be joined.
             self.reconnect
                 .handle_unknown_pinger(cx, members, name, addr);

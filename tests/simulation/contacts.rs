@@ -181,8 +181,8 @@ fn all_may_start_at_once() {
         println!(
             "100 nodes, {apart} ms apart, were one cluster after {took:?}; {packets} packets each"
         );
-        // 45 of them are probes and their answers. If each node told all others of each a dozen times, it would be 173.
-        assert!(packets <= 150, "{packets} packets");
+        // Per node: up to 45 probes and acks, 100 greetings and acks, and rumors about 99 members.
+        assert!(packets <= 300, "{packets} packets");
     }
 }
 

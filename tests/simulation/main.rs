@@ -184,6 +184,8 @@ fn a_force_left_and_pruned_node_stays_away() {
 #[test]
 fn a_running_node_that_is_pruned_never_fails() {
     let mut world = cluster(8, 10);
+    // A join intent that is still in flight would be concurrent with the prune, and win.
+    world.run(5 * SECOND);
     let before = world.node(3).told.len();
     world.with(0, |serf, now| {
         let (node, prune) = ("n9".into(), true);

@@ -23,14 +23,25 @@ use crate::gossip::membership::table::{Node, NodeId};
 /// Maximum number of unanswered greetings.
 const WINDOW: usize = 64;
 
+/// Whether this node has announced itself. It does so only once, because greeting at every rejoin would cost O(n²) packets when a
+/// partition heals.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Phase {
+    #[default]
+    BeforeJoin,
+    /// The cluster knows this node's name at another address: this node has either moved or is a duplicate. The greetings wait until
+    /// a member pings this node by name, which happens only if the other address is silent.
+    Disputed,
+    Announced,
+}
+
 /// The members that are still to be greeted.
 #[derive(Debug, Default)]
 pub(crate) struct Greetings {
     queue: Vec<NodeId>,
     /// Whether the current round carries this node's alive message.
     announces: bool,
-    /// Whether joins no longer start a round. Greeting at every rejoin would cost O(n²) packets when a partition heals.
-    has_joined: bool,
+    phase: Phase,
     /// Rate limit for [`identify`](Self::identify).
     next_round: Option<Instant>,
 }
@@ -38,15 +49,28 @@ pub(crate) struct Greetings {
 impl Greetings {
     /// Handles a successful join.
     pub(crate) fn handle_joined(&mut self, cx: &mut Context, members: &Members) {
-        if members.peers_active > 0 && !std::mem::replace(&mut self.has_joined, true) {
-            self.start_round(cx, members, true);
+        if members.peers_active > 0 && self.phase == Phase::BeforeJoin {
+            self.announce(cx, members);
         }
     }
 
-    /// Handles a claim that this node's name belongs to another address. A greeting would make every member validate the conflict, so
-    /// the node that was joined settles it alone.
-    pub(crate) const fn handle_name_conflict(&mut self) {
-        self.has_joined = true;
+    /// Handles a claim that this node's name belongs to another address.
+    pub(crate) fn handle_name_conflict(&mut self) {
+        if self.phase == Phase::BeforeJoin {
+            self.phase = Phase::Disputed;
+        }
+    }
+
+    /// Handles a ping from another member that names this node.
+    pub(crate) fn handle_ping(&mut self, cx: &mut Context, members: &Members) {
+        if self.phase == Phase::Disputed {
+            self.announce(cx, members);
+        }
+    }
+
+    fn announce(&mut self, cx: &mut Context, members: &Members) {
+        self.phase = Phase::Announced;
+        self.start_round(cx, members, true);
     }
 
     /// Pings the members whose implementation is unknown, unless a round is in progress or began less than a probe interval ago.

@@ -171,10 +171,16 @@ fn first_join_greets_every_member_within_a_window() {
 }
 
 #[test]
-fn join_that_reveals_a_name_conflict_greets_nobody() {
+fn name_conflict_defers_the_greetings_until_a_member_pings_this_node() {
     let mut scene = Scene::quietly_among(0);
     join(&mut scene, &[node("n9", 9), node("n8", 8), node("me", 7)]);
     assert_eq!(greetings(&mut scene), []);
+    let source = Ping {
+        source_node: "n9".into(),
+        ..Ping::default()
+    };
+    receive_packet(&mut scene, addr(9), &[ping("me", source)]);
+    assert!(matches!(greetings(&mut scene)[..], [(to, _)] if to == addr(8)));
 }
 
 #[test]
