@@ -1,7 +1,7 @@
-//! The snapshot: what a node needs to find its cluster again after a restart, and to not emit old events again.
+//! The snapshot: the state that a node needs after a restart to rejoin its cluster and resume its events where it stopped.
 //!
-//! The file format is Serf's (`serf/snapshot.go`), and each agent can start from the other's file. It consists
-//! of lines that are appended as things happen; later lines override earlier ones.
+//! The file format is Serf's (`serf/snapshot.go`), so either agent can start from the other's file. It is an
+//! append-only log with occasional compaction, in which later lines override earlier ones.
 //!
 //! ```text
 //! alive: NAME IP:PORT      not-alive: NAME
@@ -11,20 +11,18 @@
 //! #horizon: TIME           events from before this time are stale (Unix milliseconds)
 //! #cursor-clock: N         the cursors are up to date with this event-clock; a higher one means that Serf has run since
 //! leave                    the node has left; the lines before are void
-//! #run and #end            a node began and ended here; without the second it was killed
+//! #run and #end            startup and clean shutdown; a run without #end has crashed
 //! # …                      ignored, as are `coordinate:` lines of old agents
 //! ```
 //!
 //! Failed nodes are stored in comments (`#failed: NAME IP:PORT`), which Serf ignores: after an outage of the
 //! whole cluster, they are the only nodes to contact.
 //!
-//! This is the core without I/O. A [`Snapshot`] begins with the content of the file, which a crash or a power failure may
-//! have damaged. It takes events and returns [`SnapshotCommand`]s, at most one write per flush interval, with the latest
-//! value of each clock.
+//! This module does no I/O. A [`Snapshot`] is created from the content of the file, which a crash or a power failure may have
+//! damaged. It records changes and returns [`SnapshotCommand`]s, at most one write per flush interval.
 //!
-//! Invariants: after an incomplete or unreadable line, or a failed write, the file is replaced before anything is
-//! appended. While a slow disk writes, lines are collected for the next write, and if they would make the file too
-//! large, that one replaces it.
+//! Invariant: after an unreadable line or a failed write, the file is replaced before anything is appended. Changes are batched
+//! while a write is in progress, and a batch that would make the file too large triggers a compaction instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -56,28 +54,28 @@ pub enum SnapshotCommand {
     Sync,
 }
 
-/// The mark of a node that has started.
+/// Marks a startup.
 const RUN: &str = "#run";
-/// The mark of a node that has ended by itself, or was told to.
+/// Marks a clean shutdown.
 const END: &str = "#end";
 
 /// How a node's last run ended.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LastRun {
-    /// Nobody knows: there is no snapshot, or another program has written it.
+    /// There is no snapshot, or a Serf agent has written it.
     #[default]
     #[serde(rename = "u")]
     Unknown,
-    /// The node ended by itself, or because it was told to.
+    /// The node shut down cleanly.
     #[serde(rename = "e")]
     Ended,
-    /// It was cut short.
+    /// The node crashed or was killed.
     #[serde(rename = "k")]
     Killed,
 }
 
 impl LastRun {
-    /// Reads it off the marks in a file.
+    /// Derives the result from the last marker in a file.
     fn of(content: &[u8]) -> Self {
         let mut lines = content.rsplit(|byte| *byte == b'\n');
         let mut last = lines.by_ref().skip_while(|line| line.is_empty());
@@ -96,22 +94,22 @@ impl LastRun {
 /// Whether a node that left joins its old cluster again when it restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AfterLeave {
-    /// It does not, until it is told to join.
+    /// The node stays alone until it is told to join.
     StayAway,
-    /// It does.
+    /// The node rejoins the members in its snapshot.
     Rejoin,
 }
 
 /// Lamport times in a snapshot.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Clocks {
-    /// Last time of members.
+    /// Last Lamport time of a join or leave.
     pub member: u64,
     /// Last time of a received user event.
     pub event: u64,
     /// Last time of a received query.
     pub query: u64,
-    /// Last time that the clock of user events has passed, even if no event with that time was received.
+    /// The highest event time that the node has witnessed, even if it never received that event.
     pub event_passed: u64,
     /// The same for queries.
     pub query_passed: u64,
@@ -275,7 +273,7 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// Continues the file with this content.
+    /// Parses the content of an existing file, to which later changes are appended.
     pub fn new(now: Instant, content: &[u8], after_leave: AfterLeave) -> Self {
         let mut known = Recovered::default();
         let mut unreadable = 0;
@@ -328,7 +326,7 @@ impl Snapshot {
         &self.known
     }
 
-    /// How the run before this one ended.
+    /// How the previous run ended.
     pub const fn last_run(&self) -> LastRun {
         self.last_run
     }
@@ -343,7 +341,7 @@ impl Snapshot {
         self.record(now, |snapshot| snapshot.set_mark(RUN));
     }
 
-    /// Records that this node ends, and brings the file up to date.
+    /// Records a clean shutdown, and flushes the file.
     pub fn end(&mut self, now: Instant) {
         self.set_mark(END);
         self.flush(now);
@@ -359,7 +357,7 @@ impl Snapshot {
         self.record(now, |snapshot| snapshot.record_members(event));
     }
 
-    /// Records that a node is gone for good that has been no member since this one started.
+    /// Removes a node that the snapshot lists, but that has not been a member during this run.
     pub fn forget(&mut self, now: Instant, name: &str) {
         self.record(now, |snapshot| {
             let known = &snapshot.known;
@@ -451,7 +449,7 @@ impl Snapshot {
         self.sync = true;
     }
 
-    /// Has the changes written, if it is time.
+    /// Makes the pending changes due once the flush interval has passed.
     pub fn handle_timeout(&mut self, now: Instant) {
         if self.flush_at.take_if(|at| *at <= now).is_some() {
             self.due = self.has_news();
@@ -587,7 +585,7 @@ impl Snapshot {
         lossless::to_bytes(&std::mem::take(&mut self.pending)).into_owned()
     }
 
-    /// The whole file anew.
+    /// Returns the compacted content of the file.
     fn compact(&mut self) -> Vec<u8> {
         self.pending.clear();
         for (what, nodes) in [

@@ -1,5 +1,4 @@
-//! Serf's part of a push/pull. A node encodes its own at once, and reads that of another one in pieces, because any machine can
-//! send a large one.
+//! Encoding of Serf's part of a push/pull. Another node's state is untrusted and may be large, so it is decoded incrementally.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -23,7 +22,7 @@ const NAMES_MAX: usize = 256 * 1024;
 /// large does not cost the others.
 const VALUE_BYTES_MAX: usize = 128 * 1024;
 
-/// The byte that stands for nothing.
+/// MessagePack's nil.
 const NIL: u8 = 0xc0;
 
 /// The Lamport clocks of a node. They hold the times of its next messages.
@@ -194,7 +193,7 @@ impl StateReader {
         self.at
     }
 
-    /// Reads on. Returns an item if there is one that counts.
+    /// Decodes the next small part, and returns an item if that part is one.
     ///
     /// # Errors [`DecodeError`], after which the rest can't be read.
     pub fn step(&mut self) -> Result<Option<StateItem<'_>>, DecodeError> {
