@@ -306,7 +306,7 @@ fn output_of_a_handler_answers_a_query_as_with_the_reference() {
         assert!(log.contains("exit status 3"), "{kind:?}: {log}");
         let size = match kind {
             Kind::Reference => "",
-            Kind::Serfling => " (it has 2000 bytes)",
+            Kind::Serfling => " (the response is 2000 bytes)",
         };
         let reason = format!("response exceeds limit of 1024 bytes{size}");
         assert!(log.contains(&reason), "{kind:?}: {log}");
