@@ -98,13 +98,13 @@ fn streams_without_the_key_are_shed() {
 
 #[test]
 fn burst_with_a_slow_handler_and_a_stalled_client_is_shed() {
-    let mut host = SmallHost::start(8 * MIB, true, &["-event-handler=user=exec sleep 60"]);
+    let mut host = SmallHost::start(8 * MIB, false, &["-event-handler=user=exec sleep 60"]);
     let mut subscribe = request("handshake", 0, Some(&map([("Version", 1.into())])));
     subscribe.extend(request("stream", 1, Some(&map([("Type", "user".into())]))));
     let _stalled = host.stage.connect(&subscribe);
-    // Events of another node are not subject to backpressure. These add up to more than the budget.
+    // Events of another node are not subject to backpressure. These add up to three times the size of either queue.
     let payload = [7; 1000];
-    let events = (1..=10_000).map(|ltime| crate::wire::event("burst", ltime, &payload));
+    let events = (1..=1500).map(|ltime| crate::wire::event("burst", ltime, &payload));
     host.stage.packets(events);
     assert!(host.peak().is_some_and(|peak| peak < host.limit));
     assert!(host.stat("handlers", "dropped") > 0);

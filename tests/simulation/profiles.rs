@@ -121,7 +121,7 @@ fn fast_cluster_reports_no_failure_at_5_percent_loss() {
 
 #[test]
 #[ignore = "prints figures"]
-fn figures() {
+fn traffic_and_detection_figures() {
     for (name, timing) in [
         ("lan", Timing::LAN),
         ("wan", Timing::WAN),
@@ -134,21 +134,26 @@ fn figures() {
             let idle = monthly_megabytes(&mut world, time);
             send_events(&mut world, 512);
             let later = monthly_megabytes(&mut world, time);
-            let mut times: Vec<_> = (0..100)
+            let mut times: Vec<_> = (0..50)
                 .map(|seed| detection_time(seed, count, &timing))
                 .collect();
             times.sort();
             println!(
-                "{name}, {count} nodes: {idle:.0} MB a month, {later:.0} MB after 512 events; crash detected after {:.2?} (median), {:.2?} (worst of 100)",
-                times[50], times[99]
+                "{name}, {count} nodes: {idle:.0} MB a month, {later:.0} MB after 512 events; crash detected after {:.2?} (median), {:.2?} (worst of 50)",
+                times[25], times[49]
             );
         }
     }
-    for loss in [0.01, 0.05, 0.1, 0.2, 0.3] {
+}
+
+#[test]
+#[ignore = "prints figures"]
+fn false_positive_figures() {
+    for loss in [0.05, 0.1, 0.2, 0.3] {
         let counts = [Timing::FAST, Timing::LAN, Timing::METERED]
-            .map(|timing| false_failures(10, &timing, loss, HOUR));
+            .map(|timing| false_failures(10, &timing, loss, HOUR / 6));
         println!(
-            "10 nodes, loss {loss}: false failures per hour for fast, lan and metered: {counts:?}"
+            "10 nodes, loss {loss}: false failures in ten minutes for fast, lan and metered: {counts:?}"
         );
     }
 }

@@ -350,7 +350,7 @@ settings! {
         /// dropped.
         "received_queries_max" ="N" => received_queries_max: usize, by |text| within(text, 64, 1000000), unset "derived from the memory budget, up to 8192", since "0.1.0";
         /// Memory limit for recent user events, from which other nodes catch up after an outage, from 0 to 1073741824.
-        "event_history_bytes" ="BYTES" => event_history_bytes: usize, by |text| within(text, 0, 1073741824), unset "derived from the memory budget, up to 4194304 or half of broadcast_rate", since "0.1.0";
+        "event_history_bytes" ="BYTES" => event_history_bytes: usize, by |text| within(text, 0, 1073741824), keeps zero, unset "derived from the memory budget, up to 4194304 or half of broadcast_rate", since "0.1.0";
         /// Maximum number of members that this node has heard about but not yet reached, from 256 to 1000000. Must be larger than
         /// the cluster.
         "unverified_nodes_max" ="N" => unverified_nodes_max: usize, by |text| within(text, 256, 1000000), unset "derived from the memory budget, up to 16384", since "0.1.0";
