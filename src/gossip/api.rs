@@ -20,7 +20,6 @@ use super::join::JoinFor;
 use super::join::proofs;
 use super::membership::table::{LOCAL, Node};
 use super::timing::Timing;
-use super::transport::reliable::LargeError;
 use crate::model::{GossipFigures, Histogram, NodeInfo, NodeName};
 
 /// What gossip holds now. An idle node has a few timers and nothing else.
@@ -49,7 +48,7 @@ pub struct GossipGauges {
 
 /// What the delegate asks for.
 impl Gossip {
-    /// Broadcasts a user message.
+    /// Broadcasts a user message of at most 65,507 bytes. Receivers reject a longer one.
     pub fn broadcast(
         &mut self,
         now: Instant,
@@ -80,24 +79,16 @@ impl Gossip {
         self.dissemination.is_flushed(queue)
     }
 
-    /// Checks whether a user message can be broadcast now.
-    ///
-    /// # Errors [`LargeError`].
-    pub fn check_room(&self, message: &[u8]) -> Result<(), LargeError> {
-        let targets = self.members.peers_active;
-        self.streamed_messages
-            .check_room(&self.cx, message, targets)
-    }
-
     /// Sends a user message to a node of this name and address: in a packet if it fits and may arrive, over a stream if
     /// it does not fit or may get lost. Only members get streams, because any machine can ask for an answer to any address.
     pub fn send_user(&mut self, now: Instant, to: SocketAddr, name: &str, message: &[u8]) {
         self.cx.now = now;
         let is_large = self.cx.is_large(message);
         let needs_stream = is_large || self.paths.packets_to(to) != Packets::Arrive;
-        let streamed = needs_stream
-            && self.members.at(name, to).is_some()
-            && self.streamed_messages.send(&mut self.cx, message, &[to]);
+        let streamed = needs_stream && self.members.at(name, to).is_some();
+        if streamed {
+            self.streamed_messages.send(&mut self.cx, message, &[to]);
+        }
         if !is_large || !streamed {
             let message = Zeroizing::new(Message::User(message).to_bytes());
             self.cx.send_alone(to, &message);

@@ -175,8 +175,7 @@ fn failed(error: &ClusterError) -> Response {
         ClusterError::EventTooLarge(_)
         | ClusterError::EncodedEventTooLarge(_)
         | ClusterError::QueryTooLarge(_)
-        | ClusterError::TagsTooLarge(_)
-        | ClusterError::NotSent(_) => "413 Content Too Large",
+        | ClusterError::TagsTooLarge(_) => "413 Content Too Large",
         ClusterError::TooManyEvents
         | ClusterError::JoinInProgress
         | ClusterError::QueryRateExceeded

@@ -173,9 +173,6 @@ pub enum ClusterError {
     /// The encoded query exceeds the limit.
     #[error("query exceeds limit of {0} bytes")]
     QueryTooLarge(usize),
-    /// The message is within the configured limit but can't be sent to every node.
-    #[error("{0}")]
-    NotSent(String),
     /// This node is sending events as fast as its rate limits allow.
     #[error("event rate limit reached: try again shortly")]
     TooManyEvents,

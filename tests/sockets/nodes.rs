@@ -49,18 +49,23 @@ fn nodes_join_talk_and_leave() {
         "a dead seed fails",
         |event| matches!(event, NodeEvent::Output(Output::SeedFailed { seed, .. }) if &**seed == shut),
     );
-    let mut both = [&mut first, &mut second];
-    await_event(
-        &mut both,
-        "they meet",
-        |event| matches!(event, NodeEvent::Event(Event::Member(event)) if event.members.iter().any(|member| &*member.name == "second")),
-    );
+    let began = Instant::now();
+    let is_alone = |node: &Server<Serf>| node.node().cluster().member_count() == 1;
+    while is_alone(&first) || is_alone(&second) {
+        assert!(began.elapsed() < PATIENCE, "they meet");
+        for node in [&mut first, &mut second] {
+            node.turn(Some(Duration::from_millis(5))).unwrap();
+        }
+    }
     first.with_cluster(|serf, now| {
         let payload = vec![b'x'; EVENT_BYTES];
         serf.user_event(now, "large", &payload, false).unwrap();
     });
     let is_large = |event: &NodeEvent| matches!(event, NodeEvent::Event(Event::User(event)) if event.payload.len() == EVENT_BYTES);
-    await_event(&mut [&mut second, &mut first], "a large event", is_large);
+    // The sender delivers the event too, so the receiver's copy is the second one.
+    for what in ["the sender's large event", "the receiver's large event"] {
+        await_event(&mut [&mut first, &mut second], what, is_large);
+    }
     second.leave();
     let began = Instant::now();
     let has_left = |node: &Server<Serf>| {

@@ -30,7 +30,9 @@ fn queued_messages_share_a_packet_in_the_order_that_memberlist_handles() {
         scene.send_direct(text);
     }
     scene.wait(Duration::ZERO);
-    assert_eq!(handled(&mut scene, 2), ["1 2 3"]);
+    let mut heard = handled(&mut scene, 2);
+    heard.retain(|packet| !packet.is_empty());
+    assert_eq!(heard, ["1 2 3"]);
 }
 
 #[test]

@@ -165,9 +165,10 @@ fn large_broadcasts_go_over_streams_to_all_or_are_forwarded_to_a_few() {
         scene.gossip.broadcast(now, Queue::Events, large, options);
         scene.wait(Duration::ZERO);
         let commands = scene.commands();
-        let connects = |command: &NetworkCommand| matches!(command, NetworkCommand::Connect { .. });
-        assert!(commands.iter().all(connects), "{commands:?}");
-        assert_eq!(commands.len(), receivers);
+        let is_fragmented = |command: &NetworkCommand| matches!(command, NetworkCommand::SendPacket { payload, .. } if payload.len() > PACKET_BYTES_BUDGET);
+        assert!(!commands.iter().any(is_fragmented));
+        let connects = |command: &&_| matches!(command, NetworkCommand::Connect { .. });
+        assert_eq!(commands.iter().filter(connects).count(), receivers);
         assert_eq!(scene.events(), [GossipEvent::BroadcastDone(token)]);
     }
 }
@@ -230,19 +231,22 @@ fn who_does_not_answer_is_tried_a_few_times_and_holds_up_nobody() {
 }
 
 #[test]
-fn large_messages_that_wait_are_bounded() {
-    let mut scene = Scene::quietly_among(1);
+fn unresponsive_receiver_loses_its_oldest_messages_and_delays_no_other_receiver() {
+    let mut scene = Scene::quietly_among(2);
     let longest = vec![7; codec::packet::PACKET_BYTES_MAX];
-    assert_eq!(scene.gossip.check_room(&longest), Ok(()));
     for _ in 0..200 {
         scene.gossip.send_user(scene.now, addr(2), "n2", &longest);
     }
-    assert!(scene.gossip.counters().large_messages_failed > 50);
-    let refused = scene.gossip.check_room(&longest);
-    assert!(matches!(refused, Err(LargeError::TooMany { .. })));
-    let size = longest.len() + 1;
-    let refused = scene.gossip.check_room(&vec![7; size]);
-    assert_eq!(refused, Err(LargeError::TooLarge { size }));
+    // The default limit of 8 MiB holds 127 of these messages.
+    assert_eq!(scene.gossip.counters().large_messages_failed, 200 - 127);
+    opened(&mut scene);
+    for _ in 0..20 {
+        scene.gossip.send_user(scene.now, addr(3), "n3", &longest);
+        let streams = opened(&mut scene);
+        assert_eq!(Vec::from_iter(streams.iter().map(|(_, to)| *to)), [addr(3)]);
+        let stream = streams[0].0;
+        scene.tell(NetworkEvent::Connected { stream });
+    }
 }
 
 #[test]

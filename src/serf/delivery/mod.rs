@@ -187,7 +187,6 @@ impl Delivery {
             return Err(ClusterError::EncodedEventTooLarge(limit));
         }
         UserEventMessage::append_extensions(&mut self.encoded, Extensions::new(&self.records));
-        cx.check_room(&self.encoded)?;
         self.inbox
             .deliver_own(cx, history, id, event, &self.encoded);
         cx.spread(Queue::Events, &self.encoded);
