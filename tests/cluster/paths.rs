@@ -147,8 +147,8 @@ fn nothing_is_fragmented_in_a_tunnel() {
         hosts.start(Serfling, &[&config, handler, KEY]);
     }
     hosts.wait_members();
-    // More than is announced at once, so that events share packets.
-    let flood = ["bench", "-duration=1s", "-warmup=0s", "-rate=2000", "event"];
+    // Pipelined events share packets, and fill them.
+    let flood = ["bench", "-duration=60s", "-requests=500", "-depth=64", "event"];
     let flooded = hosts.ask(1, &flood);
     assert!(flooded.status.success(), "{flooded:?}");
     let long = "x".repeat(5000);
