@@ -294,8 +294,14 @@ fn udp_dropped() {
 
 /// As in a tunnel with a smaller MTU than others believe.
 fn large_dropped() {
-    let tag = format!("-tag=long={}", "x".repeat(400));
-    in_cluster(Serfling, &tag, |it| {
+    // The best evidence is a push/pull that hangs, so the state must not compress well, and push/pulls must be frequent.
+    let tag: String = (1..=50_u32)
+        .map(|number| format!("{:08x}", number.wrapping_mul(0x9e37_79b9)))
+        .collect();
+    let config = tempfile::Builder::new().suffix(".json").tempfile().unwrap();
+    std::fs::write(&config, r#"{"push_pull_interval": "2s"}"#).unwrap();
+    let flags = format!("-tag=long={tag} -config-file={}", config.path().display());
+    in_cluster(Serfling, &flags, |it| {
         drop_packets(&it.hosts[3], "meta length gt 500");
         // A ping is large only if there is news for the same packet, which is sent soon.
         let news = format!("event -coalesce=false news {}", "x".repeat(400));

@@ -111,9 +111,9 @@ impl Suspicions {
         suspicion.is_some()
     }
 
-    /// Has no suspicion end before this time.
-    pub(crate) const fn extend(&mut self, until: Instant) {
-        self.held_until = until;
+    /// Delays the end of all suspicions until at least this time.
+    pub(crate) fn extend(&mut self, until: Instant) {
+        self.held_until = self.held_until.max(until);
     }
 
     /// Ends a suspicion whose time is over, unless it is extended. Returns its start and the number of confirmations.
