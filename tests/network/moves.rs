@@ -180,7 +180,7 @@ fn discovery_again() {
     a.wait_log("Discovery is temporarily unavailable");
     net.connect(&one.inside, "eth0");
     one.inside.ip("address add 10.0.0.7/24 dev eth0");
-    a.wait_log("announcing 10.0.0.7");
+    a.wait_log("advertising 10.0.0.7");
     let b = two.start(Serfling, "b", "-discover=x");
     together(PATIENCE, &[&a, &b]);
 }
