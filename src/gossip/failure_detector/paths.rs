@@ -1,7 +1,7 @@
-//! The half-broken paths from this node to others: nodes that answer probes, but to which packets or streams get lost.
+//! Tracks partially broken network paths: members that answer probes, but are unreachable by direct UDP or by TCP.
 //!
-//! In a large cluster each node is probed seldom. If several in a row answer over TCP only, this node therefore assumes that none of
-//! its packets arrives.
+//! In a large cluster, each member is probed rarely. If several consecutive members answer over TCP only, this node therefore assumes
+//! that all of its UDP traffic is blocked.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -11,7 +11,7 @@ use crate::model::NodeName;
 /// This many nodes in a row that answer over TCP only mean that the problem is at this node.
 const IN_A_ROW: u32 = 2;
 
-/// So many probes in a row that were answered through another node mean that no packets arrive directly, and that none was just lost.
+/// This many consecutive relayed acks indicate a blocked path rather than random packet loss.
 const DETOURS: u8 = 3;
 
 /// How the last probe of a node was answered.

@@ -1,7 +1,7 @@
 //! Suspicions: how long a member has to refute that it has failed.
 //!
 //! The time starts at the maximum, so that a slow node can refute the suspicion. Each independent confirmation shortens it on
-//! a logarithmic scale, down to the minimum. After this node was held up, no suspicion ends until the others have had a chance to
+//! a logarithmic scale, down to the minimum. After this node has stalled, no suspicion ends until the members have had a chance to
 //! refute. Source: hashicorp/memberlist, `suspicion.go`.
 
 use std::collections::HashMap;

@@ -10,7 +10,7 @@
 //! - A name can move to a new address not only after its node has left, but also if it answers only there: see
 //!   [`crate::gossip::membership::validation`].
 //! - A dead node's incarnation rises with later claims that it is dead, so that the order of messages does not matter.
-//! - A node whose protocol versions this one does not understand is not believed to exist.
+//! - A node whose protocol versions this one does not understand is ignored.
 //! - Incarnations far from the known one are not accepted from third parties (see [`REACH`]).
 //!
 //! Invariant: `peers_active` is the number of nodes in the table that are neither gone nor this node.
@@ -111,7 +111,7 @@ pub(crate) struct Members {
     /// Which nodes may be members.
     pub(crate) admission: Admission,
     interner: Option<NodeInfoInterner>,
-    /// How many nodes that never answered this one are kept.
+    /// The cap on unverified members.
     pub(crate) unverified_limits: UnverifiedLimits,
     /// Number of active nodes other than this one.
     pub(crate) peers_active: usize,
@@ -119,7 +119,7 @@ pub(crate) struct Members {
     may_recall: bool,
     /// This node has left and no longer refutes.
     pub(crate) left: bool,
-    /// The host that was last looked for, and whether a member was there.
+    /// The cached result of [`has_host`](Self::has_host).
     host: Cell<Option<(IpAddr, bool)>>,
 }
 
@@ -163,12 +163,12 @@ impl Members {
         self.named(name).filter(|node| !node.is_gone())
     }
 
-    /// Whether a node has ever answered this one.
+    /// Whether a node is verified.
     pub(crate) fn has_answered(&self, name: &str) -> bool {
         self.named(name).is_some_and(|node| node.answered)
     }
 
-    /// Whether an active member has this IP address. All are looked at only for the first message of a packet.
+    /// Whether an active member has this IP address. The linear scan runs at most once per packet.
     pub(crate) fn has_host(&self, host: IpAddr) -> bool {
         if let Some((known, has)) = self.host.get()
             && known == host
@@ -181,7 +181,7 @@ impl Members {
         has
     }
 
-    /// Begins a packet: the members may have changed.
+    /// Clears the cache of [`has_host`](Self::has_host) before a new packet.
     pub(crate) fn forget_host(&self) {
         self.host.set(None);
     }
@@ -270,7 +270,7 @@ impl Members {
         Some(&node.info.name)
     }
 
-    /// Whether a member has not answered since others last said that it lives.
+    /// Whether a member has not answered since it was last reported alive.
     pub(crate) fn is_mute(&self, name: &str) -> bool {
         self.named(name)
             .is_some_and(|node| node.is_back || !node.answered)
@@ -302,7 +302,7 @@ impl Members {
     ) -> Result<Change, Change> {
         let known = self.nodes.find(&alive.node);
         let node = known.and_then(|id| self.nodes.get(id));
-        // Most of what others say, in their states and while many join.
+        // The common case in push/pulls and mass joins: nothing is new.
         if node.is_some_and(|node| node.claim() == *alive) {
             return Err(Change::Nothing);
         }
@@ -524,7 +524,7 @@ impl Members {
         self.renew();
     }
 
-    /// Describes this node anew, with a higher incarnation.
+    /// Raises this node's incarnation without changing its metadata.
     pub(crate) fn renew(&mut self) {
         let info = Arc::clone(&self.nodes.local().info);
         self.set_meta(info.meta());
@@ -560,8 +560,8 @@ impl Members {
     }
 }
 
-/// Whether two nodes with these versions of a protocol understand each other. memberlist compares states with nobody who
-/// knows a node that others don't understand.
+/// Whether two nodes with these versions of a protocol understand each other. memberlist rejects a push/pull that
+/// lists an incompatible node.
 fn understand(ours: VersionRange, theirs: VersionRange) -> bool {
     (ours.min..=ours.max).contains(&theirs.cur) && (theirs.min..=theirs.max).contains(&ours.cur)
 }
@@ -578,7 +578,7 @@ fn check_move(node: &Node, trust: Trust, other: SocketAddr) -> Result<(), Change
     })
 }
 
-/// Checks that an alive message from the known address is news.
+/// Checks that an alive message from the known address is newer than the table.
 fn check_news(id: NodeId, node: &Node, alive: &Claim<'_>, trust: Trust) -> Result<(), Change> {
     let (known, claimed) = (node.incarnation, alive.incarnation);
     let is_far = known.abs_diff(claimed) > REACH;

@@ -28,13 +28,13 @@ use crate::util::lossless;
 /// Approximate size of a node in bytes, without its name and meta data: here, in the member list and in the snapshot.
 const NODE_BYTES: usize = 512;
 
-/// Index of a node in the table. That of another node is reused after it was removed.
+/// Index of a node in the table. The index of a removed node is reused.
 pub(crate) type NodeId = u32;
 
 /// The index of this node, which is never removed.
 pub(crate) const LOCAL: NodeId = 0;
 
-/// Where packets for a node go, and what it understands.
+/// The address and protocol version for sending packets to a node.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Receiver {
     pub(crate) to: SocketAddr,
@@ -172,7 +172,7 @@ impl Node {
         }
     }
 
-    /// What this node says of it.
+    /// The node's current state as a claim.
     pub(crate) fn claim(&self) -> Claim<'_> {
         Claim {
             state: self.state,
@@ -186,7 +186,7 @@ impl Node {
         }
     }
 
-    /// What the node `from` says against it; nothing if it is alive.
+    /// The suspect or dead message for the node, in the name of `from`; `None` if the node is alive.
     pub(crate) fn accusation<'a>(&'a self, from: &'a str) -> Option<Claim<'a>> {
         let (name, incarnation) = (&*self.info.name, self.incarnation);
         match self.state {
@@ -234,7 +234,7 @@ impl Totals {
     }
 }
 
-/// Capacity to add to a list of `len` nodes that is full. Doubling it, as lists do by themselves, would leave up to half
+/// Capacity to add to a list of `len` nodes that is full. The usual doubling would leave up to half
 /// of the memory unused.
 pub(crate) const fn spare(len: usize) -> usize {
     len / 8 + 16
@@ -243,7 +243,7 @@ pub(crate) const fn spare(len: usize) -> usize {
 /// The index keeps room for this many nodes.
 const INDEX_KEPT: usize = 64;
 
-/// The place of another node; `None` for this one.
+/// The slab key of a node; `None` for the local node.
 const fn place(id: NodeId) -> Option<usize> {
     match id {
         LOCAL => None,
@@ -262,7 +262,7 @@ fn hash(others: &Slab<Node>, hasher: &RandomState, id: NodeId) -> u64 {
 pub(crate) struct NodeTable {
     local: Node,
     others: Slab<Node>,
-    /// The others.
+    /// The index of `others`.
     by_name: HashTable<NodeId>,
     hasher: RandomState,
     ring: Vec<NodeId>,
@@ -606,7 +606,7 @@ impl NodeTable {
         let mut picked = Vec::with_capacity(count);
         let random = (0..count * 4).map(|_| ids[rng.random_range(0..ids.len())]);
         let random: Vec<_> = random.collect();
-        // If few match, all are looked at once.
+        // If few nodes match, fall back to one scan from a random position.
         let (before, after) = ids.split_at(rng.random_range(0..ids.len()));
         for &id in random.iter().chain(after).chain(before) {
             if picked.len() >= count {
