@@ -463,6 +463,24 @@ fn restart_soon_after_a_join_delivers_no_old_events() {
 }
 
 #[test]
+fn cursor_from_a_lagging_member_brings_no_stale_events_after_a_restart() {
+    let mut scenario = Scenario::new(23, 2);
+    scenario.stream(&[0], 1, SECOND);
+    scenario.world.network.put(1, 2);
+    scenario.stream(&[0], 3, 5 * SECOND);
+    scenario.world.network.put(2, 2);
+    scenario.start(2);
+    scenario.world.join(2, 1);
+    scenario.run(2 * SECOND);
+    scenario.stop(2);
+    scenario.world.network.heal();
+    scenario.start(2);
+    scenario.world.run_until(60 * SECOND, World::converged);
+    scenario.assert_complete_after(10 * SECOND);
+    assert_eq!(scenario.history.delivered(2), 0);
+}
+
+#[test]
 fn replay_fetches_old_events_even_through_a_member_that_lacks_them() {
     let mut scenario = Scenario::new(18, 2);
     scenario.stream(&[0], 600, 10 * MILLISECOND);

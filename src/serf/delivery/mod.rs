@@ -94,20 +94,22 @@ impl Delivery {
         let from_unix = |unix: u64| {
             Some(Millis::try_from(unix).ok()? - started_unix?).filter(|time| *time <= 0)
         };
+        let saved_horizon = recovered.and_then(|recovered| from_unix(recovered.horizon?));
+        let horizon = if returns {
+            Horizon::restored(saved_horizon, config.replay)
+        } else {
+            Horizon::new(config.replay)
+        };
         let mut log = EventLog::new(config.event_history_bytes_max);
         for (id, saved) in recovered.iter().flat_map(|recovered| &recovered.cursors) {
             let time = from_unix(saved.unix_seconds.saturating_mul(1000));
             log.jump(*id, saved.seq.min(wire::SEQ_MAX), time.unwrap_or(ANCIENT));
             let origin = log.entry(*id);
-            (origin.name, origin.is_past_horizon) = (saved.sender.clone(), true);
+            origin.name = saved.sender.clone();
+            // The previous run may have opened the cursor from a member that was behind, with stale events still to come.
+            origin.is_past_horizon = !returns || time >= saved_horizon;
         }
         while log.pop_changed().is_some() {}
-        let horizon = match recovered.filter(|_| returns) {
-            Some(recovered) => {
-                Horizon::restored(recovered.horizon.and_then(from_unix), config.replay)
-            }
-            None => Horizon::new(config.replay),
-        };
         Self {
             inbox: Inbox::new(log, horizon),
             syncs: Syncs::new(),

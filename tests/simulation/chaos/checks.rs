@@ -20,6 +20,9 @@ const TIMERS_AT_REST_MAX: usize = 8;
 /// Streams with which a node looks for those that stay away.
 const LOOKING_MAX: usize = 16;
 
+/// So many records fit into the queue of a client.
+const RECORDS_AT_ONCE_MAX: usize = 1000;
+
 /// Checks at every step.
 impl Chaos {
     /// Checks the outputs of a node until there are no new ones.
@@ -53,6 +56,13 @@ impl Chaos {
         let mut told = std::mem::take(&mut process.told);
         told.extend(process.take_told());
         let any = !told.is_empty();
+        if told.len() > RECORDS_AT_ONCE_MAX {
+            // Simulated clients cannot read between the turns of one instant, so a long catch-up overflows their queues.
+            let clients = self.clients.values_mut();
+            for client in clients.filter(|client| client.node == node) {
+                client.was_stalled = true;
+            }
+        }
         for event in told {
             self.hear(id, event);
         }
@@ -67,8 +77,10 @@ impl Chaos {
                     "n{} has lost {count} events of {sender}",
                     id.0
                 ));
+                // A failed key rotation isolates nodes, and its repair restarts them.
+                let is_only_lossy = self.weather == Weather::Lossy && self.keys.is_none();
                 assert!(
-                    !matches!(self.weather, Weather::Calm | Weather::Lossy),
+                    self.weather != Weather::Calm && !is_only_lossy,
                     "n{} has lost {count} events of {sender}, which a sync should have repaired",
                     id.0
                 );
