@@ -110,8 +110,11 @@ impl Sessions {
             Some(expected) => expected.matches(key),
             None => key.is_empty(),
         };
-        let Some(session) = self.connections.get_mut(id).filter(|_| !is_right) else {
+        if is_right {
             return KeyCheck::Right;
+        }
+        let Some(session) = self.connections.get_mut(id) else {
+            return KeyCheck::Wrong;
         };
         session.failed_auths = session.failed_auths.saturating_add(1);
         let (peer, failed) = (session.peer, session.failed_auths);
