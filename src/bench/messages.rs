@@ -5,7 +5,7 @@
 
 use serde::Serialize;
 
-use super::plan::{Plan, Workload};
+use super::plan::{Plan, STAMP_BYTES, Workload};
 use crate::client::{ClientError, Result, decode};
 use crate::util::msgpack::frame::Scanner;
 use crate::wire::encode::HEADER_WITHOUT_ERROR;
@@ -136,14 +136,12 @@ pub(super) struct Stamp {
 }
 
 impl Stamp {
-    pub(super) const BYTES: usize = 20;
-
-    /// Overwrites the start of a payload, which must have at least [`Self::BYTES`] bytes.
+    /// Overwrites the start of a payload, which must have at least [`STAMP_BYTES`] bytes.
     pub(super) fn write(self, payload: &mut [u8]) {
         payload[..4].copy_from_slice(&self.run.to_be_bytes());
         payload[4..8].copy_from_slice(&self.client.to_be_bytes());
         payload[8..12].copy_from_slice(&self.number.to_be_bytes());
-        payload[12..Self::BYTES].copy_from_slice(&self.due.to_be_bytes());
+        payload[12..STAMP_BYTES].copy_from_slice(&self.due.to_be_bytes());
     }
 
     fn read(payload: &[u8]) -> Option<Self> {

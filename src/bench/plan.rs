@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize, Serializer};
 
-use super::messages::Stamp;
 use crate::client::Options;
 
+/// The size of the stamp that identifies an event to subscribers, and so the smallest payload.
+pub(super) const STAMP_BYTES: usize = 20;
 const CONNECTIONS_MAX: usize = 100_000;
 /// Every subscriber tracks the sequence numbers of every client, which takes 32 bytes per pair.
 const PAIRS_MAX: usize = 4_000_000;
@@ -232,7 +233,7 @@ impl Plan {
         let mut plan = self.clone();
         let has_subscribers = plan.delivered_workload().is_some();
         if has_subscribers {
-            plan.payload_bytes = plan.payload_bytes.max(Stamp::BYTES);
+            plan.payload_bytes = plan.payload_bytes.max(STAMP_BYTES);
         } else {
             plan.subscribers = 0;
         }

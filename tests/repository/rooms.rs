@@ -9,7 +9,7 @@ const ROOMS: [(&str, &[&str]); 17] = [
     ("model", &["util"]),
     ("name_map", &["model"]),
     ("wire", &["model", "util"]),
-    ("mdns", &["wire"]),
+    ("mdns", &["util", "wire"]),
     ("cluster", &["model", "util"]),
     ("gossip", &["model", "name_map", "util"]),
     ("serf", &["cluster", "gossip", "model", "name_map", "util"]),
