@@ -19,7 +19,7 @@ const RATES: [u64; 9] = [
 ];
 const P99_BOUND_MICROS: f64 = 200_000.0;
 /// The flags of the agents whose rate limit is raised.
-const RAISED: [&str; 1] = ["-event-history-bytes=5242880"];
+const RAISED: [&str; 1] = ["-broadcast-rate=67108864"];
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The result of sending events at one rate.
