@@ -138,7 +138,7 @@ pub(super) fn once(mut operation: impl FnMut() -> io::Result<usize>) -> Progress
     }
 }
 
-/// Largest number of packets that wait to be sent. An announcement goes to up to so many nodes at once, and the system's
+/// Largest number of packets that wait to be sent. A direct send goes to as many members in a burst, and the system's
 /// buffer has room again only when the network card has sent.
 const UNSENT_MAX: usize = 1024;
 

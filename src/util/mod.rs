@@ -7,6 +7,7 @@ pub(crate) mod keepalive;
 pub(crate) mod printable;
 pub(crate) mod queue;
 pub(crate) mod sort;
+#[cfg(feature = "gossip")]
 pub(crate) mod token_bucket;
 
 // The crate's root re-exports these for embedders.
