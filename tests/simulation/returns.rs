@@ -110,7 +110,7 @@ fn a_left_node_comes_back_at_another_address() {
 
 /// The other nodes have its old address. They ping both addresses and believe the one that answers.
 #[test]
-fn a_node_that_moves_is_believed_within_five_seconds() {
+fn a_node_that_moves_is_believed_within_three_seconds() {
     for seed in 5..8 {
         let mut world = World::new(seed);
         let count = 30;
@@ -118,7 +118,7 @@ fn a_node_that_moves_is_believed_within_five_seconds() {
         world.kill(4);
         world.readdress(4);
         world.spawn_from_disk(4);
-        let took = world.run_until(5 * SECOND, World::converged);
+        let took = world.run_until(3 * SECOND, World::converged);
         println!("all knew {took:?} after its start where it is");
         world.run(30 * SECOND);
         assert!(!is_evicted(&world, 4));

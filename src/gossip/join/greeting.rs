@@ -50,7 +50,10 @@ impl Greetings {
     /// Handles a successful join.
     pub(crate) fn handle_joined(&mut self, cx: &mut Context, members: &Members) {
         if members.peers_active > 0 && self.phase == Phase::BeforeJoin {
-            self.announce(cx, members);
+            self.phase = Phase::Announced;
+            // A member from which this node has heard knows this node already.
+            let receivers = unidentified(cx, members);
+            self.start_round(cx, members, receivers, true);
         }
     }
 
@@ -64,30 +67,30 @@ impl Greetings {
     /// Handles a ping from another member that names this node.
     pub(crate) fn handle_ping(&mut self, cx: &mut Context, members: &Members) {
         if self.phase == Phase::Disputed {
-            self.announce(cx, members);
+            self.phase = Phase::Announced;
+            let receivers = members.pick_active(&mut cx.rng, RECEIVERS_MAX);
+            self.start_round(cx, members, receivers, true);
         }
-    }
-
-    fn announce(&mut self, cx: &mut Context, members: &Members) {
-        self.phase = Phase::Announced;
-        self.start_round(cx, members, true);
     }
 
     /// Pings the members whose implementation is unknown, unless a round is in progress or began less than a probe interval ago.
     pub(crate) fn identify(&mut self, cx: &mut Context, members: &Members) {
         let is_allowed = self.next_round.is_none_or(|next| next <= cx.now);
         if is_allowed && cx.challenges.count(&Goal::Greeting) == 0 {
-            self.start_round(cx, members, false);
+            let receivers = unidentified(cx, members);
+            self.start_round(cx, members, receivers, false);
         }
     }
 
-    /// Greets the members from which this node has not heard yet. All others know this node already.
-    fn start_round(&mut self, cx: &mut Context, members: &Members, announces: bool) {
-        self.announces = announces;
+    fn start_round(
+        &mut self,
+        cx: &mut Context,
+        members: &Members,
+        receivers: Vec<NodeId>,
+        announces: bool,
+    ) {
+        (self.queue, self.announces) = (receivers, announces);
         self.next_round = Some(cx.now + cx.timing.probe_interval);
-        let count = members.nodes.unidentified().min(RECEIVERS_MAX);
-        let is_unidentified = |_, node: &Node| node.is_unidentified();
-        self.queue = members.nodes.pick(&mut cx.rng, count, is_unidentified);
         self.fill_window(cx, members);
     }
 
@@ -98,11 +101,18 @@ impl Greetings {
                 self.queue = Vec::new();
                 return;
             };
-            if let Some(node) = members.get(id).filter(|node| node.is_unidentified()) {
+            if let Some(node) = members.get(id).filter(|node| !node.is_gone()) {
                 greet(cx, members, node, self.announces);
             }
         }
     }
+}
+
+/// Picks the live members whose implementation is unknown, in random order.
+fn unidentified(cx: &mut Context, members: &Members) -> Vec<NodeId> {
+    let count = members.nodes.unidentified().min(RECEIVERS_MAX);
+    let is_unidentified = |_, node: &Node| node.is_unidentified();
+    members.nodes.pick(&mut cx.rng, count, is_unidentified)
 }
 
 fn greet(cx: &mut Context, members: &Members, node: &Node, announces: bool) {

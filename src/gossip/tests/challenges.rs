@@ -180,7 +180,8 @@ fn name_conflict_defers_the_greetings_until_a_member_pings_this_node() {
         ..Ping::default()
     };
     receive_packet(&mut scene, addr(9), &[ping("me", source)]);
-    assert!(matches!(greetings(&mut scene)[..], [(to, _)] if to == addr(8)));
+    let greeted: BTreeSet<_> = greetings(&mut scene).iter().map(|(to, _)| *to).collect();
+    assert_eq!(greeted, [addr(8), addr(9)].into());
 }
 
 #[test]
