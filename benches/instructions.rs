@@ -1,11 +1,11 @@
-//! Compares the number of instructions of fixed pieces of work with a baseline. Unlike times, these numbers are stable.
+//! Compares the instruction counts of fixed workloads with a baseline. Unlike timings, these counts are stable.
 //!
-//! `cargo bench --profile instructions --bench instructions` runs each piece under valgrind's callgrind, which counts
-//! everything within [`counting::measured`]. It fails if one is higher than in
-//! `benches/instructions.txt` by more than [`TOLERANCE`]. After an intended change, `-- --update` writes that file for the same commit.
+//! `cargo bench --profile instructions --bench instructions` runs each workload under valgrind's callgrind, which counts
+//! everything inside [`counting::measured`]. It fails if a count exceeds the value in `benches/instructions.txt` by more than
+//! [`TOLERANCE`]. After an intended change, run it with `-- --update` and include the file in the same commit.
 //!
-//! The numbers are for x86-64 and the compiler that CI uses. They include allocation and copying, which depend on the
-//! machine's C library; hence the tolerance.
+//! The counts are for x86-64 and the compiler that CI uses. They include allocation and copying, which depend on the host's C
+//! library, hence the tolerance.
 
 #![allow(
     clippy::expect_used,
@@ -35,20 +35,20 @@ use serfling::gossip::internals::{Ack, Envelope, EnvelopeConfig, Message, Packet
 use serfling::log_ring::LogRing;
 use serfling::model::{NetworkCommand, NetworkEvent};
 use serfling::node::Node;
-use serfling::rpc::{Config, Gathered, Sessions};
+use serfling::rpc::{Config, GatherBuffer, Sessions};
 use serfling::serf::Serf;
 use serfling::util::msgpack::frame::Scanner;
 use serfling::util::timer_wheel::TimerWheel;
 use serfling::wire::rpc::{self as message, CoordinateRequest, MembersFilteredRequest, Text};
 
-/// Smaller differences are ignored, as a share.
+/// Relative differences below this are ignored.
 const TOLERANCE: f64 = 0.05;
 const BASELINE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/instructions.txt");
-/// Number of requests that are passed at once.
+/// Number of requests per pipelined batch.
 const PIPELINED: usize = 16;
 const ROUNDS: usize = 64;
 
-/// The pieces of work: each does its set-up and then the counted part.
+/// The workloads. Each runs its setup and then the measured part.
 const WORK: [(&str, fn()); 14] = [
     ("frame-scanner", frame_scanner),
     ("session-members", || requests(1, message::Command::Members)),
@@ -69,7 +69,7 @@ const WORK: [(&str, fn()); 14] = [
 ];
 
 fn main() -> ExitCode {
-    // `cargo bench` adds a flag of its own.
+    // `cargo bench` passes `--bench`.
     let mut arguments = std::env::args()
         .skip(1)
         .filter(|argument| argument != "--bench");
@@ -113,7 +113,7 @@ fn compare(counts: &BTreeMap<&str, u64>) -> ExitCode {
             None => f64::INFINITY,
         };
         all_hold &= change <= TOLERANCE;
-        // The compiler may decide otherwise about code that nobody has changed, so fewer are no failure.
+        // A decrease is not a failure, because the compiler may optimize unchanged code differently.
         let verdict = match change {
             more if more > TOLERANCE => "  too many",
             fewer if fewer < -TOLERANCE => "  fewer",
@@ -152,7 +152,7 @@ fn ask(members: usize, request: &[u8]) {
 fn ask_each(members: usize, rounds: &[Vec<u8>]) {
     let (mut node, now) = node::node(members);
     let id = node::client(&mut node, now);
-    let (mut taken, mut gathered) = (0, Gathered::default());
+    let (mut taken, mut gathered) = (0, GatherBuffer::default());
     measured(&mut || {
         for requests in rounds {
             node.handle_bytes(now, id, requests);
@@ -174,7 +174,7 @@ fn stats() {
     let (mut node, start) = serf();
     let id = node::client(&mut node, start);
     let request = node::request::<()>(message::Command::Stats, None);
-    let (mut taken, mut gathered) = (0, Gathered::default());
+    let (mut taken, mut gathered) = (0, GatherBuffer::default());
     measured(&mut || {
         for round in 0..ROUNDS {
             let now = start + Duration::from_micros(round as u64);
@@ -238,7 +238,7 @@ fn events<C: Cluster>((mut node, now): (Node<C>, Instant), subscribers: usize) {
         .map(|_| node::subscriber(&mut node, now, "user:deploy"))
         .collect();
     let events = node::event("deploy").repeat(PIPELINED);
-    let (mut taken, mut gathered) = (0, Gathered::default());
+    let (mut taken, mut gathered) = (0, GatherBuffer::default());
     measured(&mut || {
         for _ in 0..ROUNDS {
             node.handle_bytes(now, publisher, &events);
@@ -279,7 +279,7 @@ fn packets() {
     measured(&mut || gossip::take_packets(&mut serf, &packets));
 }
 
-/// A thousand probes by a node that knows a hundred others. Each is answered and followed by one of this node.
+/// A thousand probes by a node with a hundred peers. Each probe is acked and followed by a probe of this node.
 fn probes() {
     let plain = EnvelopeConfig {
         compress: false,
@@ -300,7 +300,7 @@ fn probes() {
             let mut messages = envelope
                 .open_packet(&payload, &mut scratch)
                 .expect("a packet");
-            // News may follow.
+            // Piggybacked broadcasts may follow the ping.
             if let Some(Ok(Message::Ping(ping))) = messages.next().map(Message::decode) {
                 let ack = Message::Ack(Ack::new(ping.seq, b""));
                 let back = Message::Ping(Ping {

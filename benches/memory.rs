@@ -1,8 +1,8 @@
-//! Measures a node's memory for each member that it knows: allocated, peak while it merges them, and resident.
+//! Measures a node's memory per known member: allocated, peak during the merge, and resident.
 //!
-//! Run `cargo bench --bench memory`. Each row is a separate process. In the first rows the node joins all others at
-//! once; in the rest all others join it, so that it has to pass on news of all. The result excludes the member's name
-//! and its tags' keys and values, which any list of members needs.
+//! Run `cargo bench --bench memory`. Each row runs in a separate process. In the first rows, the node joins an existing cluster.
+//! In the remaining rows, the cluster joins the node, which then has to broadcast every member. The results exclude each
+//! member's name, tag names and tag values, which any member list needs.
 
 #![allow(
     clippy::expect_used,
@@ -12,7 +12,7 @@
 )]
 
 #[path = "common/gossip.rs"]
-#[allow(dead_code, reason = "each bench uses a part of it")]
+#[allow(dead_code, reason = "each benchmark uses only part of this module")]
 mod gossip_fixture;
 
 use std::process::Command;
@@ -32,7 +32,7 @@ use gossip_fixture::{addr, merge, sealed, state};
 #[global_allocator]
 static ALLOCATOR: PeakAlloc = PeakAlloc;
 
-/// These are just over and just under powers of two, where hash tables have the most and the least spare room.
+/// These include counts just above and just below powers of two, where hash tables have the most and the least spare capacity.
 const COUNTS: [u32; 6] = [1_000, 10_000, 16_400, 20_000, 32_700, 100_000];
 const JOINS: &str = "joins";
 const WAYS: [&str; 2] = [JOINS, "is joined"];
@@ -60,10 +60,10 @@ fn main() {
     }
 }
 
-/// Merges this many members, waits until all news has been sent, and prints a row.
+/// Merges `count` members, waits until all broadcasts have been sent, and prints a row.
 fn measure(way: &str, count: u32) {
     let mut config = SerfConfig::new("me", ([10, 0, 0, 0], 7946).into());
-    // Only the pings that check new members are answered here. Others would make members fail.
+    // Only the pings that verify new members are acked here. Regular probes would make members fail.
     config.gossip.timing.probe_interval = Duration::from_secs(24 * 60 * 60);
     config.gossip.unverified.count = usize::MAX / 2;
     config.gossip.unverified.bytes = usize::MAX / 2;
@@ -94,7 +94,7 @@ fn measure(way: &str, count: u32) {
     );
 }
 
-/// Answers the pings of this turn, so that the members count as real ones.
+/// Acks all pending pings, so that the members count as verified.
 fn answer_pings(serf: &mut Serf, now: Instant) {
     while let Some(command) = serf.poll_network() {
         if let NetworkCommand::SendPacket { to, payload } = command

@@ -1,8 +1,8 @@
-//! An agent without event handlers and files, for systems that have no `serfling agent`, such as Windows. It tells what happens
-//! in its cluster, and answers each query with its name.
+//! A minimal agent without event handlers or files, for platforms that lack `serfling agent`, such as Windows. It prints cluster
+//! events and responds to each query with its node name.
 //!
-//! `cargo run --example embed_agent NAME ADDRESS RPC-ADDRESS [MEMBER]...`, then `serf members -rpc-addr=RPC-ADDRESS`, `serf monitor`,
-//! `serf query`, `serf leave`. An encrypted cluster's key is in the variable `ENCRYPT_KEY`.
+//! Run `cargo run --example embed_agent NAME ADDRESS RPC-ADDRESS [MEMBER]...`, then try `serf members -rpc-addr=RPC-ADDRESS`,
+//! `serf monitor`, `serf query` or `serf leave`. For an encrypted cluster, set `ENCRYPT_KEY` to the encryption key.
 
 use std::error::Error;
 use std::io::Write;
@@ -41,7 +41,7 @@ fn main() -> Result<(), Box<dyn Error>> {
                 }
                 NodeEvent::Event(Event::User(event)) => writeln!(out, "event {}", event.name)?,
                 NodeEvent::Event(Event::Query(query)) => {
-                    // This fails if the answer comes too late.
+                    // This fails if the query's deadline has passed.
                     let _ = server
                         .with_cluster(|serf, now| serf.respond(now, query.id, name.as_bytes()));
                 }

@@ -1,7 +1,8 @@
-//! Nodes of a Serf cluster that agree on a leader: `cargo run --example embed_leader NAME ADDRESS [SEED]...`.
+//! Simple leader election on top of cluster membership: `cargo run --example embed_leader NAME ADDRESS [SEED]...`.
 //!
-//! The living member with the lowest name leads. A node that looks for its cluster has no say yet, nor has one whose name another
-//! node may own, so that neither takes itself for the leader. While the network is split, each part has its own.
+//! The live member with the lowest name is the leader. A node abstains while it is still looking for its cluster, or while
+//! another node may own its name, so that it does not wrongly elect itself. During a network partition, each side has its own
+//! leader.
 
 use std::error::Error;
 use std::io::Write;
@@ -42,7 +43,7 @@ pub(crate) fn run(
             }
         }
         let cluster = server.node().cluster();
-        // The first node of a cluster has no seeds, so it looks for nobody.
+        // The first node of a cluster has no seeds, so it does not wait here.
         if !cluster.has_found_cluster() {
             continue;
         }

@@ -1,6 +1,6 @@
-//! Serf's RPC in front of a cluster of the program's own, in the program's own mio loop.
+//! Serves Serf's RPC for a custom backend from the application's own mio event loop.
 //!
-//! `cargo run --example embed_mio 127.0.0.1:7373`, then `serfling members`, `serfling monitor`, `serfling query load`.
+//! Run `cargo run --example embed_mio 127.0.0.1:7373`, then try `serfling members`, `serfling monitor` or `serfling query load`.
 
 #[path = "embed/fleet.rs"]
 pub(crate) mod fleet;
@@ -31,7 +31,7 @@ pub(crate) fn serve(address: &RpcAddr) -> Result<(), Box<dyn Error>> {
     server.enable_events();
     server.watch_signals(&END_SIGNALS)?;
 
-    // Any thread reaches the cluster by a handle.
+    // A handle gives other threads access to the cluster.
     let handle = server.handle();
     std::thread::spawn(move || {
         let truck = Member::alive("truck-1", [10, 0, 0, 1].into(), 7946);
@@ -41,7 +41,7 @@ pub(crate) fn serve(address: &RpcAddr) -> Result<(), Box<dyn Error>> {
         }
     });
 
-    // The server is one source among others of the program's loop.
+    // Register the server as one event source of the application's loop.
     let mut poll = Poll::new()?;
     let descriptor = server.as_raw_fd();
     let mut source = SourceFd(&descriptor);
@@ -50,7 +50,7 @@ pub(crate) fn serve(address: &RpcAddr) -> Result<(), Box<dyn Error>> {
     let mut events = Events::with_capacity(64);
     while !server.is_stopped() {
         match poll.poll(&mut events, server.poll_timeout()) {
-            // A signal arrived, which the server's turn reports.
+            // A signal arrived. The next call to `turn` reports it.
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
             polled => polled?,
         }
@@ -58,7 +58,7 @@ pub(crate) fn serve(address: &RpcAddr) -> Result<(), Box<dyn Error>> {
         while let Some(event) = server.poll_event() {
             match event {
                 NodeEvent::Event(Event::Query(query)) => {
-                    // This fails if the answer comes too late.
+                    // This fails if the query's deadline has passed.
                     let _ = server.with_cluster(|fleet, now| fleet.respond(now, query.id, b"0.5"));
                 }
                 NodeEvent::Signal(_) => server.leave(),

@@ -1,4 +1,4 @@
-//! A node of a Serf cluster in a program, without RPC: `cargo run --example embed_node NAME ADDRESS [MEMBER]`.
+//! Embeds a Serf node in an application, without RPC: `cargo run --example embed_node NAME ADDRESS [MEMBER]`.
 
 use std::error::Error;
 use std::io::Write;
@@ -23,7 +23,7 @@ pub(crate) fn run(
 ) -> Result<(), Box<dyn Error>> {
     let mut config = SerfConfig::new(name, address.parse()?);
     config.tags = [("role", "example")].into();
-    // It is tried until it answers.
+    // Seeds are retried until they respond.
     config.gossip.seeds.extend(member);
     let mut server = Server::serf(config, Default::default())?;
     server.enable_events();
@@ -39,7 +39,7 @@ pub(crate) fn run(
                 }
                 NodeEvent::Event(Event::User(event)) => writeln!(out, "event {}", event.name)?,
                 NodeEvent::Event(Event::Query(query)) => {
-                    // This fails if the answer comes too late, or an earlier one was sent.
+                    // This fails if the query's deadline has passed or a response was already sent.
                     let _ = server.with_cluster(|serf, now| serf.respond(now, query.id, b"here"));
                 }
                 NodeEvent::Output(Output::SeedAnswered { seed }) => writeln!(out, "found {seed}")?,

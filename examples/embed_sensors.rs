@@ -1,7 +1,7 @@
-//! Serf's commands for 999 sensors that are no Serf nodes, but are known to this program, the gateway.
+//! A gateway that exposes 999 sensors to Serf's commands, although the sensors are not Serf nodes.
 //!
-//! `cargo run --example embed_sensors 127.0.0.1:7373`, then `serf members -tag site=north`, `serf query temperature`,
-//! `serf join 10.0.9.9`, `serf force-leave sensor-007`, `serf tags -set floor=2`.
+//! Run `cargo run --example embed_sensors 127.0.0.1:7373`, then try `serf members -tag site=north`, `serf query temperature`,
+//! `serf join 10.0.9.9`, `serf force-leave sensor-007` or `serf tags -set floor=2`.
 
 use std::error::Error;
 use std::net::IpAddr;
@@ -104,7 +104,7 @@ impl Cluster for Sensors {
         Ok(())
     }
 
-    /// The gateway knows what each sensor has measured, so all answers are there at once.
+    /// The gateway already has every sensor's reading, so all responses are available immediately.
     fn query(&mut self, _: Instant, request: QueryRequest) -> Result<QueryId, ClusterError> {
         let (query, asked) = self.0.ask(&request)?;
         if request.name == "temperature" {

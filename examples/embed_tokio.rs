@@ -1,6 +1,7 @@
-//! Serf's RPC in front of a cluster of the program's own, as a task of tokio.
+//! Serves Serf's RPC for a custom backend from a tokio task.
 //!
-//! `cargo run --example embed_tokio 127.0.0.1:7373`, then `serfling members`, `serfling monitor`, `serfling query load`.
+//! Run `cargo run --example embed_tokio 127.0.0.1:7373`, then try `serfling members`, `serfling monitor` or `serfling query
+//! load`.
 
 #[path = "embed/fleet.rs"]
 mod fleet;
@@ -31,7 +32,7 @@ pub(crate) async fn serve(address: &RpcAddr) -> Result<(), Box<dyn Error>> {
     server.enable_events();
     server.watch_signals(&END_SIGNALS)?;
 
-    // Any task or thread reaches the cluster by a handle.
+    // A handle gives other tasks and threads access to the cluster.
     let handle = server.handle();
     tokio::spawn(async move {
         let truck = Member::alive("truck-1", [10, 0, 0, 1].into(), 7946);
@@ -43,7 +44,7 @@ pub(crate) async fn serve(address: &RpcAddr) -> Result<(), Box<dyn Error>> {
 
     #[expect(
         deprecated,
-        reason = "its successor is unsafe; an owned descriptor is what it asks for"
+        reason = "the replacement is unsafe; an owned file descriptor meets its requirement"
     )]
     let readiness =
         AsyncFd::with_interest(server.as_fd().try_clone_to_owned()?, Interest::READABLE)?;
@@ -56,7 +57,7 @@ pub(crate) async fn serve(address: &RpcAddr) -> Result<(), Box<dyn Error>> {
         while let Some(event) = server.poll_event() {
             match event {
                 NodeEvent::Event(Event::Query(query)) => {
-                    // This fails if the answer comes too late.
+                    // This fails if the query's deadline has passed.
                     let _ = server.with_cluster(|fleet, now| fleet.respond(now, query.id, b"0.5"));
                 }
                 NodeEvent::Signal(_) => server.leave(),

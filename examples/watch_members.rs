@@ -1,4 +1,4 @@
-//! Follows the members of a cluster through its agents' restarts: `cargo run --example watch_members 127.0.0.1:7373`.
+//! Watches cluster membership and reconnects when the agent restarts: `cargo run --example watch_members 127.0.0.1:7373`.
 
 use std::error::Error;
 use std::io::Write;
@@ -18,7 +18,7 @@ pub(crate) fn watch(agent: &Options, out: &mut dyn Write) -> Result<(), Box<dyn 
     while let Some(update) = stream.next_update(None)? {
         match update {
             StreamUpdate::Connected => {
-                // The next update tells why, if the connection breaks meanwhile.
+                // If the connection breaks here, the next update reports the error.
                 let members = stream.client().map(Client::members);
                 for member in members.into_iter().flatten().flatten() {
                     writeln!(out, "{} is {}", member.name, member.status)?;

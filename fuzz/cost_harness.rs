@@ -1,10 +1,12 @@
-//! Fuzzes the cost of input: no single call of the event loop may take long, whatever peers, clients and other senders
-//! send.
+//! Fuzzes for algorithmic complexity: no single event loop call may take long, whatever peers, clients or attackers send.
 //!
-//! The fuzzer should maximize the processor time of the longest call. For fuzzers like libFuzzer that can't be given such a target,
-//! [`reach`] executes a different branch for each doubling of it.
+//! The goal is to maximize the CPU time of the longest call. Coverage-guided fuzzers such as libFuzzer cannot be given that
+//! objective, so [`reach`] executes a different branch for each doubling of the time.
 
-#[allow(clippy::duplicate_mod, reason = "each target is a program of its own")]
+#[allow(
+    clippy::duplicate_mod,
+    reason = "each fuzz target is a separate binary"
+)]
 #[path = "first_state.rs"]
 mod first_state;
 
@@ -21,16 +23,16 @@ use serfling::gossip::internals::{Envelope, EnvelopeConfig};
 use serfling::log_ring::LogRing;
 use serfling::model::{NetworkEvent, StreamId};
 use serfling::node::Node;
-use serfling::rpc::{Config, Gathered, Peer, Service, SessionId, Sessions};
+use serfling::rpc::{Config, GatherBuffer, Peer, Service, SessionId, Sessions};
 use serfling::serf::{Serf, SerfConfig};
 
-/// Most processor time of a call. Builds for fuzzing are many times slower than others.
+/// Maximum CPU time per call. Instrumented builds are many times slower than normal builds.
 const TIME_MAX: Duration = Duration::from_secs(2);
-/// Most bytes of a packet, and of stream or client data at once.
+/// Maximum size of a packet, or of one chunk of stream or client data.
 const BYTES_MAX: usize = 60_000;
-/// Most messages per input.
+/// Maximum number of messages per input.
 const STEPS_MAX: usize = 32;
-/// Most turns at the same time.
+/// Maximum number of event loop iterations at one instant.
 const TURNS_MAX: usize = 100_000;
 const HANDSHAKE: &[u8] = b"\x82\xa7Command\xa9handshake\xa3Seq\x00\x81\xa7Version\x01";
 
@@ -38,12 +40,12 @@ struct Scene {
     now: Instant,
     node: Node<Serf>,
     client: SessionId,
-    gathered: Gathered,
+    gathered: GatherBuffer,
     streams: u64,
     most: Duration,
 }
 
-/// Runs an input. Returns the processor time of its longest call.
+/// Runs an input. Returns the CPU time of its longest call.
 pub(crate) fn cost(data: &[u8]) -> Duration {
     let mut scene = Scene::new();
     let mut rest = data;
@@ -60,7 +62,7 @@ pub(crate) fn cost(data: &[u8]) -> Duration {
 }
 
 /// The function that libFuzzer calls.
-#[allow(dead_code, reason = "the tests want to know the cost")]
+#[allow(dead_code, reason = "the tests call `cost` directly")]
 pub(crate) fn run(data: &[u8]) {
     cost(data);
 }
@@ -115,7 +117,7 @@ impl Scene {
             now,
             node,
             client,
-            gathered: Gathered::default(),
+            gathered: GatherBuffer::default(),
             streams: 0,
             most: Duration::ZERO,
         }
@@ -169,7 +171,7 @@ impl Scene {
         self.call(|node, now| node.handle_network(now, event));
     }
 
-    /// Makes a call of the event loop, and measures it.
+    /// Makes one event loop call and measures its CPU time.
     fn call<R>(&mut self, act: impl FnOnce(&mut Node<Serf>, Instant) -> R) -> R {
         let began = processor_time();
         let result = act(&mut self.node, self.now);

@@ -1,6 +1,6 @@
-//! Fuzzes the codecs: what was decoded must be the same after it was encoded and decoded again.
+//! Fuzzes the codecs: every decoded value must survive an encode and decode round trip.
 
-#![allow(dead_code, reason = "each target uses a part of it")]
+#![allow(dead_code, reason = "each fuzz target uses only part of this module")]
 
 use std::path::Path;
 
@@ -29,10 +29,10 @@ use serfling::wire::rpc::{
     QueryEventRecord, QueryRecord, QueryRequest, ResponseHeader, StatsResponse, UserEventRecord,
 };
 
-/// Most bytes that one packet or stream can be decompressed to.
+/// Maximum decompressed size of one packet or stream, in bytes.
 const HELD_BYTES_MAX: usize = 33 * 1024 * 1024;
 
-/// The envelope for a byte: with or without label, keys and compression.
+/// Builds an envelope from flag bits that select the label, encryption and compression.
 fn envelope(how: u8) -> Envelope {
     let label = if how & 1 != 0 { "fuzz" } else { "" };
     let key = Key::new(&[7; 16]).expect("a key");
@@ -56,13 +56,13 @@ macro_rules! round_trips {
     ($data:expr, $($type:ty),* $(,)?) => {
         $(if let Ok(read) = rmp_serde::from_slice::<$type>($data) {
             let written = write(&read);
-            let again = rmp_serde::from_slice::<$type>(&written).expect("what was written is read");
+            let again = rmp_serde::from_slice::<$type>(&written).expect("encoded output must decode");
             assert_eq!(write(&again), written);
         })*
     };
 }
 
-/// Messages of the RPC protocol. What a server does with requests is tried in `harness.rs`.
+/// Fuzzes the RPC codecs. `harness.rs` covers request handling in the server.
 pub(crate) fn request(data: &[u8]) {
     round_trips!(
         data,
@@ -125,15 +125,15 @@ pub(crate) fn packet(data: &[u8]) {
 
 fn gossip_message(bytes: &[u8]) {
     if let Ok(message) = Message::decode(bytes) {
-        // Fields of another kind of message are read, but not written.
+        // Fields that belong to another message type are decoded but not encoded.
         let written = message.to_bytes();
         let again = Message::decode(&written).map(|message| message.to_bytes());
         assert_eq!(again.ok(), Some(written));
     }
 }
 
-/// Any split of a stream gives the same message, and the memory used follows the bytes received. The first two bytes
-/// select the envelope, the end that sends, and the splits.
+/// A stream must decode to the same message however it is fragmented, with bounded memory. The first two bytes select the
+/// envelope, the sending side and the fragment size.
 pub(crate) fn stream(data: &[u8]) {
     let [how, cut, bytes @ ..] = data else {
         return;
@@ -212,20 +212,19 @@ fn write_stream_message(message: StreamMessage) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// Decodes the input as each of these messages of Serf. What was decoded must be the same after it was encoded and
-/// decoded again.
+/// Decodes the input as each of these Serf messages, and checks that the result survives a round trip.
 macro_rules! serf_round_trips {
     ($data:expr, $($type:ty),* $(,)?) => {
         $(if let Ok(read) = <$type>::decode($data) {
             let mut written = Vec::new();
             read.encode(&mut written);
-            let again = <$type>::decode(&written).expect("what was written is read");
+            let again = <$type>::decode(&written).expect("encoded output must decode");
             assert_eq!(again, read);
         })*
     };
 }
 
-/// Messages of Serf, tags, filters and coordinates.
+/// Fuzzes Serf messages, tags, filters and coordinates.
 pub(crate) fn serf_message(data: &[u8]) {
     serf_round_trips!(
         data,
@@ -263,7 +262,7 @@ pub(crate) fn serf_message(data: &[u8]) {
     if let Ok(coordinate) = decode_payload(data) {
         // NaN is not equal to itself, but its encoding is.
         let written = encode_payload(&coordinate);
-        let again = decode_payload(&written).expect("what was written is read");
+        let again = decode_payload(&written).expect("encoded output must decode");
         assert_eq!(encode_payload(&again), written);
     }
 }

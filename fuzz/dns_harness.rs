@@ -1,4 +1,4 @@
-//! A DNS client that sends anything.
+//! Fuzzes the DNS server with arbitrary client input.
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -7,7 +7,8 @@ use serfling::rpc::Service;
 
 use super::harness::conversation;
 
-/// As `harness::session`, over DNS, and as one packet from another machine, to which the answer is limited.
+/// Like `harness::session`, but over DNS. The input is also sent as a single packet from a remote host, for which the response
+/// size is limited.
 pub(crate) fn dns(data: &[u8]) {
     conversation(data, Service::Dns, |node| {
         let dns = Dns::new("serf", 1, StdRng::seed_from_u64(5));

@@ -7,7 +7,7 @@ use serfling::util::expression::{
 };
 use serfling::util::lossless::{from_bytes, shown};
 
-/// The input is an expression and texts, separated by zeros.
+/// The input is a regular expression followed by sample strings, separated by zero bytes.
 pub(crate) fn expression(data: &[u8]) {
     let mut parts = data.split(|byte| *byte == 0);
     let source = String::from_utf8_lossy(parts.next().unwrap_or_default());
@@ -16,7 +16,7 @@ pub(crate) fn expression(data: &[u8]) {
     let whole = compile(&source, Anchors::Both);
     assert_eq!(part.as_ref().err(), whole.as_ref().err());
     if let (Ok(part), Ok(whole)) = (&part, &whole) {
-        // An equivalent form, unless an open quotation includes its end.
+        // An equivalent form, unless an unterminated `\Q` swallows the suffix.
         let bounded = compile(&format!(r"\A(?:{source})\z"), Anchors::None).ok();
         for text in &texts {
             let of_whole = matches(whole, text);
@@ -42,7 +42,8 @@ fn compile(source: &str, anchors: Anchors) -> Result<Expression, ExpressionError
     compiled
 }
 
-/// Whether it matches; `None` if that is too expensive. The cost is linear in the expression and in the text.
+/// Whether the expression matches, or `None` if the budget is exceeded. The cost must be linear in both the expression and the
+/// text.
 fn matches(expression: &Expression, text: &str) -> Option<bool> {
     let mut budget = Budget::request();
     let matched = Matcher::default().matches(expression, text, &mut budget);

@@ -1,8 +1,11 @@
-//! Fuzzed functions for gossip, the snapshot and the keyring.
+//! Fuzz harnesses for gossip, the snapshot and the keyring.
 
-#![allow(dead_code, reason = "each target uses a part of it")]
+#![allow(dead_code, reason = "each fuzz target uses only part of this module")]
 
-#[allow(clippy::duplicate_mod, reason = "each target is a program of its own")]
+#[allow(
+    clippy::duplicate_mod,
+    reason = "each fuzz target is a separate binary"
+)]
 #[path = "first_state.rs"]
 mod first_state;
 
@@ -17,7 +20,7 @@ use serfling::model::{NetworkCommand, NetworkEvent, StreamId};
 use serfling::serf::internals::{AfterLeave, Snapshot};
 use serfling::serf::{Serf, SerfConfig};
 
-/// Most bytes that a node may send because of one operation's input: packets and whole states.
+/// Maximum number of bytes that a node may send in response to one input step, including full push/pull states.
 const SENT_MAX: usize = 4 * 1024 * 1024;
 
 fn serf(now: Instant) -> Serf {

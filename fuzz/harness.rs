@@ -1,6 +1,6 @@
-//! The fuzzed functions and their checks, used by the fuzz targets and by a bounded run in the tests.
+//! Fuzz harnesses for framing and client sessions, shared by the fuzz targets and a bounded run in the test suite.
 
-#![allow(dead_code, reason = "each target uses a part of it")]
+#![allow(dead_code, reason = "each fuzz target uses only part of this module")]
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use rand::rngs::StdRng;
 use serfling::log_ring::LogRing;
 use serfling::model::RpcFigures;
 use serfling::node::Node;
-use serfling::rpc::{Config, Gathered, Peer, Service, SessionId, Sessions};
+use serfling::rpc::{Config, GatherBuffer, Peer, Service, SessionId, Sessions};
 use serfling::serf::{Serf, SerfConfig};
 use serfling::util::msgpack::frame::Scanner;
 
@@ -19,7 +19,7 @@ const MEMBERS: &[u8] = b"\x82\xa7Command\xa7members\xa3Seq\x01";
 const REQUEST_BYTES_MAX: usize = 64 * 1024;
 const OUTBOX_BYTES_MAX: usize = 256 * 1024;
 
-/// The scanner finds the same end for any split of the bytes. The first byte selects the split.
+/// The scanner must find the same frame boundary however the input is fragmented. The first byte selects the fragment size.
 pub(crate) fn frame(data: &[u8]) {
     let Some((&cut, bytes)) = data.split_first() else {
         return;
@@ -39,15 +39,15 @@ pub(crate) fn frame(data: &[u8]) {
     assert_eq!(last, Some(whole), "in steps of {step}");
 }
 
-/// A client sends `data`, in pieces and with pauses. No other client is affected, and all its state is removed when it
-/// disconnects.
+/// A client sends `data` in fragments and with pauses. No other client may be affected, and all of the client's state must be
+/// freed when it disconnects.
 ///
-/// The first byte selects whether it does the handshake, whether there is an auth key, and the split.
+/// The first byte selects whether the client performs the handshake, whether there is an auth token, and the fragment size.
 pub(crate) fn session(data: &[u8]) {
     conversation(data, Service::Rpc, |_| {});
 }
 
-/// The same for a client of any service, after a change of the node.
+/// Like `session`, for a client of any service. `prepare` configures the node first.
 pub(crate) fn conversation(data: &[u8], service: Service, prepare: impl FnOnce(&mut Node<Serf>)) {
     let Some((&how, bytes)) = data.split_first() else {
         return;
@@ -73,7 +73,7 @@ pub(crate) fn conversation(data: &[u8], service: Service, prepare: impl FnOnce(&
         go_on(&mut node, now);
         assert!(
             node.connections().pending_bytes(fuzzed) <= 2 * OUTBOX_BYTES_MAX + REQUEST_BYTES_MAX,
-            "what waits is bounded"
+            "pending output must be bounded"
         );
         if how & 4 != 0 {
             take(&mut node, fuzzed);
@@ -86,17 +86,21 @@ pub(crate) fn conversation(data: &[u8], service: Service, prepare: impl FnOnce(&
     go_on(&mut node, now);
 
     node.handle_bytes(now, watcher, HANDSHAKE);
-    assert_eq!(take(&mut node, watcher), 13, "others are served on");
+    assert_eq!(
+        take(&mut node, watcher),
+        13,
+        "other clients must still be served"
+    );
     node.handle_bytes(now, watcher, MEMBERS);
     assert!(take(&mut node, watcher) >= 13);
     node.handle_gone(now, fuzzed);
     node.handle_gone(now, watcher);
-    // Queries and joins of the cluster end by themselves.
+    // Let the cluster's queries and joins time out.
     node.handle_timeout(now + Duration::from_secs(3600));
     assert_eq!(
         node.sessions().gauges(),
         RpcFigures::default(),
-        "everything goes with its client"
+        "all client state must be freed"
     );
 }
 
@@ -109,7 +113,7 @@ fn go_on(node: &mut Node<Serf>, now: Instant) {
 }
 
 fn take(node: &mut Node<Serf>, id: SessionId) -> usize {
-    let mut gathered = Gathered::default();
+    let mut gathered = GatherBuffer::default();
     let mut taken = 0;
     loop {
         let count = node.connections().pending(id, &mut gathered).len();

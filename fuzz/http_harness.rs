@@ -1,4 +1,4 @@
-//! An HTTP client that sends anything.
+//! Fuzzes the HTTP server with arbitrary client input.
 
 use std::time::Instant;
 
@@ -7,7 +7,7 @@ use serfling::rpc::Service;
 
 use super::harness::conversation;
 
-/// As `harness::session`, over HTTP. The lowest bit of the first byte selects the API or the metrics page.
+/// Like `harness::session`, but over HTTP. The lowest bit of the first byte selects the API or the metrics endpoint.
 pub(crate) fn http(data: &[u8]) {
     let service = match data.first() {
         Some(how) if how & 1 != 0 => Service::Metrics,

@@ -5,11 +5,10 @@ use std::time::{Duration, Instant};
 
 use serfling::mdns::{Mdns, Via};
 
-/// An answer repeats only a few questions, for names of this node, and adds its records.
+/// A response echoes only a few questions, for this node's names, and adds the node's records.
 const ANSWER_BYTES_MAX: usize = 512;
 
-/// For any packet, to the group or to the node alone, answers are limited in number and size and go to the asker only,
-/// and all addresses found can be joined.
+/// For any multicast or unicast packet, responses are limited in number and size, and every discovered address is joinable.
 pub(crate) fn mdns(data: &[u8]) {
     let now = Instant::now();
     let here: SocketAddr = ([10, 0, 0, 1], 7946).into();

@@ -1,11 +1,14 @@
-//! A node among simulated others: the input is decoded as a sequence of valid messages, calls and pauses.
+//! Structure-aware fuzzing of a node: the input is decoded as a sequence of valid messages, API calls and pauses.
 //!
-//! `gossip_harness` sends arbitrary bytes to a node. This harness reaches states that arbitrary bytes seldom do:
-//! refutations, conflicts, key operations and leaves.
+//! `gossip_harness` sends arbitrary bytes to a node. This harness reaches states that arbitrary bytes rarely do: refutations,
+//! name conflicts, key operations and leaves.
 
-#![allow(dead_code, reason = "each target uses a part of it")]
+#![allow(dead_code, reason = "each fuzz target uses only part of this module")]
 
-#[allow(clippy::duplicate_mod, reason = "each target is a program of its own")]
+#[allow(
+    clippy::duplicate_mod,
+    reason = "each fuzz target is a separate binary"
+)]
 #[path = "first_state.rs"]
 mod first_state;
 
@@ -39,12 +42,12 @@ const TEXTS: [&str; 6] = [
     "_serf_install-key",
     "_serf_conflict",
 ];
-/// Most operations per input. More find nothing new.
+/// Maximum number of operations per input. Longer inputs find nothing new.
 const STEPS_MAX: usize = 400;
-/// Most turns per pause.
+/// Maximum number of event loop iterations per pause.
 const TURNS_MAX: usize = 200_000;
 
-/// Takes decisions from the start of the input.
+/// Draws decisions from the front of the input.
 struct Choices<'a>(&'a [u8]);
 
 impl Choices<'_> {
@@ -60,7 +63,7 @@ impl Choices<'_> {
         choices[usize::from(self.byte()) % choices.len()]
     }
 
-    /// Mostly small numbers, and the largest ones.
+    /// Returns mostly small numbers, and occasionally boundary values.
     fn number(&mut self) -> u64 {
         match self.byte() {
             byte @ 0..=239 => byte.into(),
@@ -89,9 +92,8 @@ fn addr(node: usize) -> SocketAddr {
     SocketAddr::new(IpAddr::from([10, 0, 0, last]), 7946)
 }
 
-/// Runs the operations in the input on the first node. It must stay a member of its own cluster until it leaves; clocks
-/// must not go back; operations and queries must end once; no event may be emitted twice; and streams must release
-/// their memory.
+/// Runs the input's operations on one node. The node must stay alive in its own view until it leaves, clocks must be monotonic,
+/// operations and queries must complete exactly once, no event may be emitted twice, and streams must release their memory.
 pub(crate) fn node(data: &[u8]) {
     let mut choices = Choices(data);
     let mut scene = Scene::new(choices.byte());
@@ -103,7 +105,7 @@ pub(crate) fn node(data: &[u8]) {
         scene.drain();
         scene.check();
     }
-    // All operations end.
+    // Let all operations time out.
     scene.wait(Duration::from_secs(700));
     assert!(
         scene.started.is_empty(),
@@ -132,7 +134,7 @@ impl Scene {
             let key = Key::new(&[7; 16]).expect("a key");
             config.gossip.envelope = EnvelopeConfig {
                 keyring: Some(Keyring::new(key)),
-                // So that this harness need not encrypt its packets.
+                // Accept plaintext, so that this harness need not encrypt its packets.
                 verify_incoming: false,
                 ..EnvelopeConfig::default()
             };
@@ -340,7 +342,7 @@ impl Scene {
         self.user(&message);
     }
 
-    /// Receives a push/pull of another node, or a part of it.
+    /// Receives a complete or truncated push/pull from a peer.
     fn compare(&mut self, choices: &mut Choices<'_>) {
         let nodes: Vec<Claim<'_>> = (0..choices.byte() % 6)
             .map(|_| Claim {

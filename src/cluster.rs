@@ -1,18 +1,18 @@
-//! The trait [`Cluster`]: the interface between a cluster and the RPC server and loop.
+//! The [`Cluster`] trait, which connects a cluster backend to the RPC server and the event loop.
 //!
-//! A cluster is a protocol core: it does no I/O and reads no clock. Requests are method calls with the current time;
-//! events come from [`Cluster::poll_output`]; bytes for the network come from [`Cluster::poll_network`], and received
-//! ones go to [`Cluster::handle_network`]. An operation that takes time (a join, a leave, a key operation, new tags) is
-//! [started](Cluster::start) under an [`OperationId`] and ends with an [`Output::Completed`], perhaps at once, so no
-//! call ever blocks.
+//! A cluster is a sans-I/O protocol core that never reads the clock. Requests are method calls that take the current time, and
+//! events come from [`Cluster::poll_output`]. Outgoing network traffic comes from [`Cluster::poll_network`], and incoming
+//! traffic goes to [`Cluster::handle_network`]. No call ever blocks: a long-running operation (a join, a leave, a key operation
+//! or a tag update) is [started](Cluster::start) under an [`OperationId`] and later completes, possibly immediately, with an
+//! [`Output::Completed`].
 //!
-//! `serf::Serf` is the real implementation. An embedder can bring another, such as `examples/embed/fleet.rs`, and begins with a
-//! [`MemberTable`].
+//! `serf::Serf` is the standard implementation. To write a custom backend, start with a [`MemberTable`] and see
+//! `examples/embed/fleet.rs`.
 
 mod filter;
 mod member_table;
 
-pub use crate::util::work::{Clock, Share};
+pub use crate::util::work::{Clock, TimeSlice};
 pub use filter::QueryFilter;
 pub use member_table::MemberTable;
 
@@ -23,16 +23,16 @@ use crate::model::{
     Operation, OperationId, Outcome, QueryId, QueryOutcome, QueryRequest, StatVisitor, StatusSince,
 };
 
-/// Gets a histogram: the metric's name, its description, and the durations.
+/// Callback that receives a histogram's metric name, description and data.
 pub type HistogramVisitor<'a> = dyn FnMut(&'static str, &'static str, &Histogram) + 'a;
 
-/// Gets refused messages: the source's address, the transport, the reason, and the number. Address or reason is
+/// Callback that receives a count of rejected messages, as source address, transport, reason and count. The address or reason is
 /// [`OTHERS`] if there are too many to list.
 pub type RefusalVisitor<'a> = dyn FnMut(&str, &str, &str, u64) + 'a;
-/// Stands for all sources or reasons that are not listed.
+/// Placeholder for all sources or reasons that are not listed individually.
 pub const OTHERS: &str = "others";
 
-/// Something that the cluster reports to its owner.
+/// An output that the cluster reports to its owner.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub enum Output {
@@ -46,26 +46,26 @@ pub enum Output {
         /// An upper bound of the number of events.
         count: u64,
     },
-    /// `from` has received the query.
+    /// A node has acknowledged a query.
     QueryAck {
-        /// The query, which this node sent.
+        /// The query that this node sent.
         query: QueryId,
-        /// Name of the node that acknowledges it.
+        /// Name of the acknowledging node.
         from: String,
     },
-    /// `from` has answered the query.
+    /// A node has responded to a query.
     QueryResponse {
-        /// The query, which this node sent.
+        /// The query that this node sent.
         query: QueryId,
-        /// Name of the node that answers.
+        /// Name of the responding node.
         from: String,
-        /// The answer.
+        /// The response payload.
         payload: Vec<u8>,
     },
     /// The nodes that a query targets. This is the first output of a query that
     /// [requests outcomes](QueryRequest::request_outcomes).
     QueryTargets {
-        /// The query, which this node sent.
+        /// The query that this node sent.
         query: QueryId,
         /// The names of the nodes, sorted.
         nodes: Vec<String>,
@@ -75,7 +75,7 @@ pub enum Output {
     /// If the query requests outcomes, this is reported exactly once for each target, and for any other node that replies.
     /// Otherwise only failures are reported, on a best-effort basis.
     QueryOutcome {
-        /// The query, which this node sent.
+        /// The query that this node sent.
         query: QueryId,
         /// The name of the node.
         node: String,
@@ -85,31 +85,33 @@ pub enum Output {
     /// The query has reached its deadline, or all requested outcomes are known. This is the last output of every query that
     /// this node sent.
     QueryDone {
-        /// The query, which this node sent.
+        /// The query that this node sent.
         query: QueryId,
     },
-    /// The node has found its cluster: the members are known, and the node owns its name among them. This is reported once to each
-    /// node that has seeds or knows others from its snapshot. If another node has the same name, it comes after the members have
-    /// voted, and never to the one that is [evicted](Self::Evicted). A node that is a seed itself does not count.
+    /// The node has found its cluster: it knows the members, and its name is uncontested.
+    ///
+    /// This is reported once by a node that has seeds or knows other nodes from its snapshot. If there is a name conflict, it is
+    /// reported after the members have voted, and never on the node that is [evicted](Self::Evicted). A seed that refers to the
+    /// node itself does not count.
     SeedAnswered {
-        /// The seed as configured. It is the name of a member if that one was in the snapshot, or has found this node first.
+        /// The seed as configured, or the name of a member that was in the snapshot or contacted this node first.
         seed: NodeName,
     },
-    /// A seed does not answer. The node goes on trying. This is reported once for each seed, and again if it has answered
-    /// since.
+    /// A seed is not responding, and the node will keep retrying. This is reported once per seed, and again only if the seed has
+    /// responded in the meantime.
     SeedFailed {
         /// The seed as configured.
         seed: NodeName,
-        /// The reason, for people.
+        /// A human-readable reason.
         reason: String,
     },
-    /// The cluster has decided that another node owns this node's name, so this node must end.
+    /// This node lost a name conflict and must shut down.
     Evicted {
-        /// The reason, for people.
+        /// A human-readable reason.
         reason: String,
     },
-    /// An operation has ended. This is reported once for every [`Cluster::start`], unless [`Cluster::cancel`] gave the
-    /// operation up.
+    /// An operation has completed. This is reported once for every [`Cluster::start`], unless [`Cluster::cancel`] aborted the
+    /// operation.
     Completed {
         /// The value that [`Cluster::start`] returned.
         operation_id: OperationId,
@@ -118,23 +120,26 @@ pub enum Output {
     },
 }
 
-/// A cluster as the RPC server and the loop use it.
+/// A cluster backend, as used by the RPC server and the event loop.
 ///
-/// After any call that takes `&mut self` and a time, poll [`poll_output`](Self::poll_output),
+/// After any call that takes `&mut self` and a time, call [`poll_output`](Self::poll_output),
 /// [`poll_network`](Self::poll_network) and [`poll_timeout`](Self::poll_timeout) again. Spurious polls are harmless.
 ///
-/// If a method panics, the thread ends that runs the server, and calls by a `Handle` return errors.
+/// A panic in any method terminates the server's thread, after which calls through a `Handle` return errors.
 ///
-/// The methods with a default are for clusters with timers, a network, coordinates or counters.
-/// `examples/embed/fleet.rs` needs few of them.
-#[expect(unused_variables, reason = "by the defaults")]
+/// The provided methods only need to be overridden by backends that have timers, a network, coordinates or counters.
+/// `examples/embed/fleet.rs` overrides few of them.
+#[expect(
+    unused_variables,
+    reason = "the provided methods ignore their arguments"
+)]
 pub trait Cluster {
-    /// This node, as a member.
+    /// Returns the local node's member entry.
     fn local(&self) -> &Member;
 
-    /// A number that grows with every change that [`visit_members`](Self::visit_members) would show.
+    /// Returns a counter that increases with every change visible through [`visit_members`](Self::visit_members).
     ///
-    /// The RPC server uses it to cache its answer to `members`.
+    /// The RPC server uses it to invalidate its cached `members` response.
     fn members_version(&self) -> u64;
 
     /// Visits every member, this node included, in a stable order.
@@ -143,14 +148,14 @@ pub trait Cluster {
     /// Number of members of any status.
     fn member_count(&self) -> usize;
 
-    /// Every member, this node included. They share the memory of the cluster's own.
+    /// Returns all members, including this node. The entries share their data with the cluster's own copies.
     fn members(&self) -> Vec<Member> {
         let mut members = Vec::with_capacity(self.member_count());
         self.visit_members(&mut |member| members.push(member.clone()));
         members
     }
 
-    /// The member with this name.
+    /// Looks up a member by name.
     fn member(&self, name: &str) -> Option<Member> {
         self.members()
             .into_iter()
@@ -187,12 +192,13 @@ pub trait Cluster {
     /// [`ClusterError::NoMatchingMember`], [`ClusterError::TooManyQueries`] and [`ClusterError::QueryRateExceeded`].
     fn query(&mut self, now: Instant, request: QueryRequest) -> Result<QueryId, ClusterError>;
 
-    /// Answers a query that arrived as an [`Event::Query`]. A node can answer a query once.
+    /// Responds to a query that arrived as an [`Event::Query`]. A node can respond to each query only once.
     ///
-    /// Late answers are normal, as every node can ask with any timeout. An error here is no reason to end.
+    /// Late responses are normal, because the sender can choose any timeout. Errors from this method should not be treated as
+    /// fatal.
     ///
     /// # Errors
-    /// [`ClusterError::UnknownQuery`], [`ClusterError::AlreadyResponded`], [`ClusterError::ResponsePastDeadline`] and
+    /// Returns [`ClusterError::UnknownQuery`], [`ClusterError::AlreadyResponded`], [`ClusterError::ResponsePastDeadline`] or
     /// [`ClusterError::ResponseTooLarge`].
     fn respond(&mut self, now: Instant, query: QueryId, payload: &[u8])
     -> Result<(), ClusterError>;
@@ -212,17 +218,17 @@ pub trait Cluster {
     /// Running handlers continue, and [`Output::QueryDone`] follows at the deadline.
     fn abandon_query(&mut self, now: Instant, query: QueryId) {}
 
-    /// Starts an operation that may take time. Its end is reported as [`Output::Completed`].
+    /// Starts an asynchronous operation. Its result is reported as [`Output::Completed`].
     fn start(&mut self, now: Instant, operation: Operation) -> OperationId;
 
-    /// Starts an operation of the node's own, such as the joins of its configuration. Operations that were
-    /// [started](Self::start) for others do not delay it.
+    /// Starts an operation on the node's own behalf, such as a configured join. Operations [started](Self::start) for clients do
+    /// not delay it.
     fn start_own(&mut self, now: Instant, operation: Operation) -> OperationId {
         self.start(now, operation)
     }
 
-    /// Starts to set one tag of this node, or to remove it, and leaves the others as they are. Wait for the end of a change before you
-    /// change the same tag again.
+    /// Starts setting or removing one of this node's tags, leaving the other tags unchanged. Wait for the operation to complete
+    /// before changing the same tag again.
     fn set_tag(&mut self, now: Instant, tag: &str, value: Option<&str>) -> OperationId {
         let removed = value.is_none().then_some(tag);
         let set = value.map(|value| (tag, value));
@@ -230,46 +236,48 @@ pub trait Cluster {
         self.start(now, Operation::SetTags(tags))
     }
 
-    /// Tells the cluster that no client waits for the operation any longer. It gives up joins, and key operations that
-    /// have not begun, and reports no [`Output::Completed`] for them. Other operations continue and are reported as
-    /// usual.
+    /// Notifies the cluster that no client is waiting for the operation anymore.
+    ///
+    /// The cluster aborts joins, as well as key operations that have not started, and reports no [`Output::Completed`] for them.
+    /// Other operations continue and are reported as usual.
     fn cancel(&mut self, now: Instant, operation_id: OperationId) {}
 
     /// Tells the cluster that the server is stopping. The cluster should emit the events that it has been holding back, and
     /// leave new ones to its next run.
     fn shutdown(&mut self, now: Instant) {}
 
-    /// How long a client waits for the end of an operation, or of a query without a timeout. Then the server tells it that the time is
-    /// over, and [cancels](Self::cancel) the operation. `None` is for clusters that end each one themselves, whatever happens.
+    /// Returns how long a client waits for an operation, or for a query without a timeout. After that, the server reports a
+    /// timeout to the client and [cancels](Self::cancel) the operation.
+    ///
+    /// Return `None` only if the backend always completes every operation and query itself.
     fn time_limit(&self) -> Option<Duration> {
         Some(Duration::from_secs(30))
     }
 
-    /// Since when a member has its status, which member reported it, and why it failed; `None` if nothing is known.
+    /// Returns when a member's status last changed, which member reported the change, and the cause of a failure, if known.
     fn status_since(&self, node: &str) -> Option<StatusSince> {
         None
     }
 
-    /// Visits the nodes that do not answer and are not known to be gone: suspected members, each with the names of those
-    /// that suspect it, and nodes that were here before the start, which no node suspects.
+    /// Visits the nodes that are unresponsive but not known to have failed or left. These are suspected members, each with the
+    /// names of the members that suspect it, and nodes known from before this node started, for which that list is empty.
     fn visit_missing(&self, visit: &mut dyn FnMut(&str, &[Box<str>])) {}
 
-    /// The network coordinate of a node, if one is known.
+    /// Returns a node's network coordinate, if known.
     fn coordinate(&self, node: &str) -> Option<&Coordinate> {
         None
     }
 
-    /// Visits the counters for the section `serf` of `stats`, in the order of their names.
+    /// Visits the values of the `serf` section of `stats`, in name order.
     fn visit_stats(&self, visit: &mut StatVisitor<'_>) {}
 
-    /// Visits the counters for the section `gossip` of `stats`, which Serf does not have, in the order of
-    /// their names.
+    /// Visits the values of the `gossip` section of `stats`, in name order. Serf has no such section.
     fn visit_counters(&self, visit: &mut StatVisitor<'_>) {}
 
-    /// Visits the histograms for the metrics.
+    /// Visits the histograms to export as metrics.
     fn visit_histograms(&self, visit: &mut HistogramVisitor<'_>) {}
 
-    /// Visits the sources of refused packets and streams, with the reasons, for the section `refused` of `stats`.
+    /// Visits the sources of rejected packets and streams, with the reasons, for the `refused` section of `stats`.
     fn visit_refusals(&self, visit: &mut RefusalVisitor<'_>) {}
 
     /// Fires the timers that are due at `now`.
@@ -280,17 +288,17 @@ pub trait Cluster {
         None
     }
 
-    /// The next output.
+    /// Returns the next output.
     fn poll_output(&mut self) -> Option<Output>;
 
-    /// Sets the clock that measures shares of the loop's time. Implementations ask it whenever they handle many items of others,
-    /// and leave the rest for the next [`handle_timeout`](Self::handle_timeout).
+    /// Sets the clock that measures time slices. Implementations should check it while looping over untrusted input, and defer
+    /// the remainder to the next [`handle_timeout`](Self::handle_timeout).
     fn set_clock(&mut self, clock: Clock) {}
 
-    /// Handles an event of the network.
+    /// Handles a network event.
     fn handle_network(&mut self, now: Instant, event: NetworkEvent<'_>) {}
 
-    /// The next command for the network.
+    /// Returns the next network command.
     fn poll_network(&mut self) -> Option<NetworkCommand> {
         None
     }

@@ -1,5 +1,5 @@
-//! Cluster membership, failure detection, and cluster-wide events and queries, compatible with
-//! [HashiCorp Serf](https://github.com/hashicorp/serf). A node runs on a single thread, without an async runtime.
+//! Cluster membership, failure detection, and cluster-wide events and queries, compatible with [HashiCorp
+//! Serf](https://github.com/hashicorp/serf). A node runs on a single thread, without an async runtime.
 //!
 //! ```no_run
 //! use serfling::node::{NodeEvent, Server};
@@ -33,35 +33,35 @@
 //! # Architecture
 //!
 //! ```text
-//! cli  bench                commands; a load generator
-//! agent                     what makes it a daemon: configuration, handlers, joins, files, log, signals
-//! node                      the glue of the loop: a cluster, its clients and their protocols, the program around
+//! cli  bench                command-line interface; load generator
+//! agent                     the daemon: configuration, event handlers, joins, files, logging, signals
+//! node                      the event loop, which connects a cluster to its clients and the application
 //! reactor                   the only code that touches sockets, processes, signals and the clock
-//! rpc  http  dns            the protocols of clients, without I/O
-//! client                    a blocking client of RPC
-//! sessions                  what all protocols need for their clients
-//! serf                      a node of a Serf cluster, on gossip
-//! gossip      mdns          memberlist without I/O; multicast DNS without I/O
-//! cluster     wire          the trait; messages that several modules read or write
-//! model       util          words shared by all; tools that know no cluster
+//! rpc  http  dns            sans-I/O client protocols
+//! client                    blocking RPC client
+//! sessions                  protocol-independent client handling
+//! serf                      the Serf protocol, layered on gossip
+//! gossip      mdns          sans-I/O memberlist; sans-I/O multicast DNS
+//! cluster     wire          the backend trait; shared wire formats
+//! model       util          shared data types; general-purpose utilities
 //! ```
 //!
-//! A module imports only those below it; `tests/repository/rooms.rs` checks this.
+//! A module imports only the modules below it, which `tests/repository/rooms.rs` enforces.
 //!
-//! - `rpc`, `http`, `dns`, `gossip`, `serf` and `mdns` are protocol cores. They do no I/O and read no clock: `now` is an argument,
-//!   randomness comes from a generator they are given. Every core speaks the same verbs: `handle_…` pushes input in,
-//!   `poll_…` pulls output out until it returns `None`, `poll_timeout` says when to call `handle_timeout`. Polling too
-//!   often is harmless.
-//! - `cluster::Cluster` is the interface that clients need. `serf::Serf` is the real implementation;
-//!   an embedder may bring another.
-//! - `node::Node` owns the cluster and its clients, and passes on what each says; `node::Server` drives it over the sockets of
-//!   `reactor`: one mio `Poll`, one thread. The simulator among the tests drives the same node over a simulated
+//! - `rpc`, `http`, `dns`, `gossip`, `serf` and `mdns` are sans-I/O protocol cores. They never read the clock: `now` is an
+//!   argument, and randomness comes from a generator supplied by the caller. All cores follow the same conventions: `handle_…`
+//!   methods take input, `poll_…` methods return output until they yield `None`, and `poll_timeout` returns when to call
+//!   `handle_timeout`. Spurious polls are harmless.
+//! - `cluster::Cluster` is the backend interface that the client protocols use. `serf::Serf` is the standard implementation, and
+//!   applications can supply their own.
+//! - `node::Node` owns the cluster and its client sessions, and routes messages between them. `node::Server` drives a node over
+//!   the sockets in `reactor`, using one mio `Poll` on one thread. The test simulator drives the same node over a simulated
 //!   network.
 //!
-//! To embed a node, start with `node::Server`; to understand the code, with `node::Node`; to talk to an agent, with
+//! To embed a node, start with `node::Server`. To understand the code, start with `node::Node`. To talk to an agent, use
 //! `client::Client`.
 
-// Lower modules serve all features, so a part of them is unused if some features are off.
+// The lower-level modules serve all features, so parts of them are unused when some features are disabled.
 #![cfg_attr(
     not(all(feature = "cli", feature = "internals")),
     allow(
@@ -103,8 +103,8 @@ pub mod serf;
 pub use util::secret;
 pub use util::{address, log_ring};
 
-// The lower modules. Tests, benches and fuzz targets reach them with the feature `internals`, which may change at any
-// time. It also lets them write configurations as literals, which are `#[non_exhaustive]` for other crates.
+// Internal modules. The unstable `internals` feature exposes them to tests, benches and fuzz targets. It also allows struct
+// literals for configuration types that are otherwise `#[non_exhaustive]`.
 #[cfg(all(feature = "agent", feature = "internals"))]
 pub mod agent;
 #[cfg(all(feature = "agent", not(feature = "internals")))]
@@ -126,7 +126,7 @@ pub mod wire;
 #[cfg(not(feature = "internals"))]
 mod wire;
 
-// What tests share with those of other crates calls this crate by its name.
+// Test code that is shared with other crates refers to this crate by name.
 #[cfg(test)]
 extern crate self as serfling;
 #[cfg(test)]
@@ -136,7 +136,7 @@ mod fleet;
 #[path = "../tests/common/lone.rs"]
 mod lone;
 
-/// Compiles and runs the examples of the documentation.
+/// Runs the examples in the embedding guide as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../docs/embedding.md")]
 struct Embedding;

@@ -1,15 +1,15 @@
-//! A map with the names of nodes as keys, in no useful order.
+//! A map keyed by node name that grows without latency spikes. Its order is unspecified.
 //!
-//! A hash table with thousands of entries holds up the loop for a millisecond or two whenever it grows, because it reads
-//! all names again. This is a tree, which grows by small nodes. It is sorted by the hashes of the names, so that a search
-//! reads only one name.
+//! A hash table with thousands of entries stalls the event loop for 1 to 2 ms whenever it grows, because it rehashes every name.
+//! This map is a B-tree, which grows incrementally. Entries are ordered by the hash of the name, so a lookup compares only one
+//! string.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 
 use crate::model::NodeName;
 
-/// Values by the names of nodes.
+/// A map from node names to values.
 #[derive(Debug)]
 pub(crate) struct NameMap<V> {
     entries: BTreeMap<(u64, NodeName), V>,
@@ -34,7 +34,7 @@ impl<V> NameMap<V> {
         self.entries.get(&self.key(name))
     }
 
-    /// Sets a value and returns the one before.
+    /// Inserts a value and returns the previous value, if any.
     pub(crate) fn insert(&mut self, name: &NodeName, value: V) -> Option<V> {
         self.entries.insert(self.key(name), value)
     }

@@ -1,7 +1,6 @@
-//! Checks that a node's regular work allocates no memory after a while, and how much memory clients that never read
-//! make it hold.
+//! Checks the number of allocations in a node's steady state, and the memory held for clients that never read.
 //!
-//! This program has no test harness, as the harness's thread would allocate at the same time.
+//! This binary runs without the test harness, whose thread would allocate concurrently.
 
 #![allow(
     clippy::expect_used,
@@ -25,7 +24,7 @@ use serfling::gossip::internals::{EnvelopeConfig, Message, Ping};
 use serfling::log_ring::LogRing;
 use serfling::model::NetworkEvent;
 use serfling::node::Node;
-use serfling::rpc::{Config, Gathered, Sessions};
+use serfling::rpc::{Config, GatherBuffer, Sessions};
 use serfling::serf::Serf;
 use serfling::serf::internals::UserEventMessage;
 use serfling::wire::rpc::{Command, CoordinateRequest, EventRequest, Text};
@@ -34,7 +33,7 @@ use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// Number of repetitions before the count, and of those that are counted.
+/// Number of warm-up rounds, and also of measured rounds.
 const ROUNDS: usize = 300;
 
 /// Number of allocations per round, averaged over many.
@@ -54,7 +53,7 @@ fn allocations(mut work: impl FnMut()) -> usize {
 fn of_request(request: &[u8]) -> usize {
     let (mut node, now) = node::node(10);
     let id = node::client(&mut node, now);
-    let mut gathered = Gathered::default();
+    let mut gathered = GatherBuffer::default();
     allocations(|| {
         node.handle_bytes(now, id, request);
         assert!(node::take(&mut node, id, &mut gathered) > 0);
@@ -68,7 +67,7 @@ fn of_event_to(streams: usize) -> usize {
         .map(|_| node::subscriber(&mut node, now, "user:deploy"))
         .collect();
     let event = node::event("deploy");
-    let mut gathered = Gathered::default();
+    let mut gathered = GatherBuffer::default();
     allocations(|| {
         node.handle_bytes(now, publisher, &event);
         node.handle_ready(now);
@@ -123,8 +122,7 @@ fn ping(seq: u32) -> Vec<u8> {
     .to_bytes()
 }
 
-/// Publishes to clients that never read and to some that do. Returns the memory that the first kind makes the node
-/// hold, in bytes.
+/// Publishes events to both stalled and reading clients. Returns the memory that the node then holds, in bytes.
 fn held_by_stalled(stalled: usize, events: usize) -> isize {
     const READERS: usize = 3;
     let (mut node, now) = node::node(1);
@@ -139,14 +137,14 @@ fn held_by_stalled(stalled: usize, events: usize) -> isize {
         payload: [b'x'; 400][..].into(),
     };
     let event = node::request(Command::Event, Some(&body));
-    let (mut read, mut gathered) = (0, Gathered::default());
+    let (mut read, mut gathered) = (0, GatherBuffer::default());
     let region = Region::new(ALLOCATOR);
     let mut now = now;
     for _ in 0..events {
         node.handle_bytes(now, publisher, &event);
         node.handle_ready(now);
         while node::take(&mut node, publisher, &mut gathered) == 0 {
-            // The node waits once for those that do not read.
+            // The node waits once for the stalled clients.
             now = now.max(node.poll_timeout().unwrap_or(now));
             node.handle_timeout(now);
             node.handle_ready(now);
@@ -175,7 +173,7 @@ fn main() {
         ("members", of_request(&members), 0),
         ("stats", of_request(&stats), 0),
         ("get-coordinate", of_request(&coordinate), 0),
-        // The example's cluster copies its name and its payload.
+        // The example's backend copies the event's name and payload.
         ("an event that nobody listens to", of_event_to(0), 2),
         ("an event to 100 streams", of_event_to(100), 2),
         (

@@ -1,4 +1,4 @@
-//! Counts the instructions of pieces of work: valgrind's callgrind counts everything within [`measured`].
+//! Instruction counting with valgrind's callgrind, which counts everything inside [`measured`].
 
 use std::hint::black_box;
 use std::process::Command;
@@ -6,13 +6,13 @@ use std::process::Command;
 /// The name by which callgrind knows [`measured`].
 const MEASURED: &str = concat!(module_path!(), "::measured");
 
-/// glibc's settings that keep it from copying and filling with `rep` instructions. Callgrind counts one of those for
-/// each byte, so that a buffer which happens to be moved as it grows would cost more than all the work on it.
+/// glibc tunables that disable `rep` instructions for copying and filling. Callgrind counts one instruction per byte for those,
+/// so a buffer that happens to move as it grows would dominate the measurement.
 const COPIES_BY_VECTORS: &str =
     "glibc.cpu.x86_rep_movsb_threshold=0x10000000:glibc.cpu.x86_rep_stosb_threshold=0x10000000";
 
-/// Runs this program with these arguments under callgrind. Returns the number of instructions of each call of
-/// [`measured`], and what the program printed. One run can have many, as its start takes longer than most of them.
+/// Runs this binary under callgrind. Returns the instruction count of each call of [`measured`], and the binary's output. One
+/// run can contain many measurements, because startup takes longer than most of them.
 pub(crate) fn count(arguments: &[&str]) -> (Vec<u64>, String) {
     let folder = tempfile::tempdir().expect("a folder");
     let out = folder.path().join("counts");

@@ -1,4 +1,4 @@
-//! Nodes without sockets, and messages from others.
+//! Fixtures: nodes without sockets, and messages from simulated peers.
 
 use std::hint::black_box;
 use std::net::SocketAddr;
@@ -23,8 +23,7 @@ pub(crate) fn addr(number: u32) -> SocketAddr {
     SocketAddr::from(([127, a + 1, b, c], 7946))
 }
 
-/// The one moment at which everything here happens. However busy the machine is, no timers of a node come due while its
-/// work is counted.
+/// A frozen clock, so that no timer fires during a measurement, however busy the machine is.
 pub(crate) fn now() -> Instant {
     static NOW: OnceLock<Instant> = OnceLock::new();
     *NOW.get_or_init(Instant::now)
@@ -37,14 +36,14 @@ pub(crate) fn serf(envelope: EnvelopeConfig) -> Serf {
     Serf::new(now(), config, StdRng::seed_from_u64(3)).expect("it starts")
 }
 
-/// A node without sockets that has got the state of another one. Before, it ignores others' queries and events.
+/// A node without sockets that has completed a push/pull. Until then, a node ignores its peers' queries and events.
 pub(crate) fn member(envelope: EnvelopeConfig) -> Serf {
     let mut serf = serf(envelope.clone());
     merge(&mut serf, u64::from(u32::MAX), &sealed(envelope, 0));
     serf
 }
 
-/// The wrapping of packets.
+/// The envelope of the packets.
 #[derive(Clone, Copy)]
 pub(crate) enum Wrapping {
     Plain,
@@ -63,10 +62,10 @@ impl Wrapping {
     }
 }
 
-/// The protocol of the packets' receiver: from 5 on, packets that are not encrypted have a checksum.
+/// The receiver's protocol version. From version 5, unencrypted packets have a checksum.
 const PROTOCOL: u8 = 5;
 
-/// Packets with a ping, news of nodes and an event, as from a node that gossips.
+/// Typical gossip packets, each with a ping, membership updates and an event.
 pub(crate) fn packets(wrapping: Wrapping, count: u32) -> Vec<Vec<u8>> {
     let envelope = Envelope::new(wrapping.envelope());
     let mut rng = StdRng::seed_from_u64(1);
@@ -119,8 +118,8 @@ pub(crate) fn packets(wrapping: Wrapping, count: u32) -> Vec<Vec<u8>> {
     packets
 }
 
-/// The push/pull of a node that joins with this many members. All of it is news. As in a real one, the members are in
-/// no order.
+/// The push/pull of a joining node with `count` members, all new to the receiver. As in a real push/pull, the members are
+/// unordered.
 pub(crate) fn state(count: u32) -> Vec<u8> {
     let mut names: Vec<String> = (0..count)
         .map(|number| format!("node-{number:05}"))
@@ -148,7 +147,7 @@ pub(crate) fn state(count: u32) -> Vec<u8> {
     message
 }
 
-/// Takes what a node sends. Nobody answers when it opens a stream: a new node asks a member about the cluster.
+/// Discards a node's output and closes any stream that it opens. A new node opens one to ask a member about the cluster.
 pub(crate) fn drain(serf: &mut Serf, now: Instant) {
     while let Some(command) = serf.poll_network() {
         match command {
@@ -162,7 +161,7 @@ pub(crate) fn drain(serf: &mut Serf, now: Instant) {
     }
 }
 
-/// Handles a push/pull, in as many turns as it takes.
+/// Handles a push/pull, in as many event loop iterations as necessary.
 pub(crate) fn merge(serf: &mut Serf, number: u64, bytes: &[u8]) {
     let now = now();
     let stream = StreamId::accepted(number);
@@ -192,7 +191,7 @@ pub(crate) fn sealed(envelope: EnvelopeConfig, count: u32) -> Vec<u8> {
     Envelope::new(envelope).seal_stream(StreamEnd::Opener, state(count), &mut rng)
 }
 
-/// Handles packets and produces the answers.
+/// Handles packets and drains the responses.
 pub(crate) fn take_packets(serf: &mut Serf, packets: &[Vec<u8>]) {
     let now = now();
     for payload in packets {
@@ -207,7 +206,7 @@ pub(crate) fn take_packets(serf: &mut Serf, packets: &[Vec<u8>]) {
     }
 }
 
-/// A MsgPack map of this many fields that no message has.
+/// A MessagePack map with `count` unknown fields.
 pub(crate) fn unknown_fields(count: usize) -> Vec<u8> {
     let mut map = vec![0xdf];
     map.extend((count as u32).to_be_bytes());

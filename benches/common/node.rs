@@ -10,7 +10,7 @@ use serfling::cluster::Cluster;
 use serfling::log_ring::LogRing;
 use serfling::model::Member;
 use serfling::node::Node;
-use serfling::rpc::{Config, Gathered, Peer, Service, SessionId, Sessions};
+use serfling::rpc::{Config, GatherBuffer, Peer, Service, SessionId, Sessions};
 use serfling::wire::rpc::{Command, EventRequest, StreamRequest, Text, push_request};
 
 use fleet::Fleet;
@@ -50,15 +50,15 @@ pub(crate) fn client<C: Cluster>(node: &mut Node<C>, now: Instant) -> SessionId 
         id,
         &request(Command::Handshake, Some(&Handshake { version: 1 })),
     );
-    take(node, id, &mut Gathered::default());
+    take(node, id, &mut GatherBuffer::default());
     id
 }
 
-/// Takes the data that wait for a client, as a socket would.
+/// Drains a client's pending output, as a socket would.
 pub(crate) fn take<C: Cluster>(
     node: &mut Node<C>,
     id: SessionId,
-    gathered: &mut Gathered,
+    gathered: &mut GatherBuffer,
 ) -> usize {
     let mut taken = 0;
     loop {
@@ -78,7 +78,7 @@ pub(crate) fn subscriber<C: Cluster>(node: &mut Node<C>, now: Instant, filter: &
         r#type: Text::new(filter),
     };
     node.handle_bytes(now, id, &request(Command::Stream, Some(&body)));
-    take(node, id, &mut Gathered::default());
+    take(node, id, &mut GatherBuffer::default());
     id
 }
 

@@ -1,14 +1,14 @@
-//! Tables in Markdown.
+//! Markdown table output.
 
 /// The bound for a value.
 pub(crate) enum Bound {
-    #[allow(dead_code, reason = "each bench uses a part of it")]
+    #[allow(dead_code, reason = "each benchmark uses only some variants")]
     AtLeast(f64),
     AtMost(f64),
 }
 
 impl Bound {
-    /// The bound in words, and whether it holds.
+    /// Formats the bound and whether `value` meets it.
     pub(crate) fn verdict(&self, value: f64) -> String {
         let (sign, bound, holds) = match *self {
             Self::AtLeast(bound) => (">=", bound, value >= bound),

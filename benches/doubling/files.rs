@@ -1,4 +1,4 @@
-//! Files and other texts of users, by the number of their parts.
+//! Files and other user-supplied text, scaled by the number of elements.
 
 use std::fmt::Write as _;
 use std::hint::black_box;

@@ -1,8 +1,8 @@
-//! Checks that the cost of input from outside grows at most in proportion to its size.
+//! Checks that the cost of untrusted input grows at most linearly with its size.
 //!
-//! `cargo bench --profile instructions --bench doubling` counts the instructions that every request, record, message
-//! and file takes with a number of parts, and with twice as many. It fails if the cost of a row grows by more than a
-//! factor of [`MOST`]. `-- ROW` measures one row alone. `benches/common/counting.rs` explains the counting.
+//! `cargo bench --profile instructions --bench doubling` counts the instructions for every kind of request, record, message and
+//! file, at one size and at twice that size. It fails if the cost of a row grows by more than a factor of [`MOST`]. `-- ROW`
+//! measures a single row. `benches/common/counting.rs` explains how instructions are counted.
 
 #![allow(
     clippy::expect_used,
@@ -31,15 +31,15 @@ use std::process::ExitCode;
 
 use serfling::serf::Serf;
 
-/// Largest allowed factor when the number of parts doubles.
+/// Maximum growth of the cost when the input size doubles.
 const MOST: f64 = 2.3;
 
-/// Measures work of a node for others.
+/// Counts the instructions of work on a node.
 fn measured_of(serf: &mut Serf, work: &mut dyn FnMut(&mut Serf)) {
     counting::measured(&mut || work(serf));
 }
 
-/// A row: its name, the smaller number of parts, and the work for a number of parts.
+/// A row's name, its base size, and the work to run for a given size.
 type Row = (&'static str, usize, fn(usize));
 
 fn rows() -> impl Iterator<Item = &'static Row> {
@@ -55,7 +55,7 @@ fn rows() -> impl Iterator<Item = &'static Row> {
 }
 
 fn main() -> ExitCode {
-    // `cargo bench` adds a flag of its own.
+    // `cargo bench` passes `--bench`.
     let arguments: Vec<String> = std::env::args()
         .skip(1)
         .filter(|argument| argument != "--bench")
@@ -79,7 +79,7 @@ fn main() -> ExitCode {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     let processors = processors.min(chosen.len());
     let all_hold = std::thread::scope(|scope| {
-        // Each processor gets rows of all kinds.
+        // Interleave the rows, so that each CPU gets a similar mix.
         let shares = (0..processors).map(|first| chosen.iter().skip(first).step_by(processors));
         let runs = shares.map(|rows| scope.spawn(move || hold(rows.copied().collect())));
         let runs: Vec<_> = runs.collect();
@@ -88,7 +88,7 @@ fn main() -> ExitCode {
     ExitCode::from(u8::from(!all_hold))
 }
 
-/// Whether twice as many parts take at most [`MOST`] times as many instructions, in each of these rows.
+/// Whether doubling the size costs at most [`MOST`] times as many instructions for each of these rows.
 fn hold(rows: Vec<&Row>) -> bool {
     let arguments: Vec<&str> = ["--work"]
         .into_iter()

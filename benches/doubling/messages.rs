@@ -1,4 +1,4 @@
-//! Messages in packets: many of one kind, or a large one.
+//! Gossip packets, scaled by the number or size of their messages.
 
 use std::time::Duration;
 
@@ -378,7 +378,7 @@ fn packets(messages: impl Iterator<Item = Vec<u8>>) -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// A node that knows this many others.
+/// A node that knows `count` other members.
 fn members(count: usize) -> Serf {
     let mut serf = gossip::member(EnvelopeConfig::default());
     let alives = (0..count).map(|at| alive(&format!("node-{at:05}"), at, 1));
@@ -386,14 +386,14 @@ fn members(count: usize) -> Serf {
     serf
 }
 
-/// Sends this many messages to a node that knows no others.
+/// Sends `count` messages to a node that knows no other members.
 fn each(count: usize, message: impl Fn(usize) -> Vec<u8>) {
     let mut serf = gossip::member(EnvelopeConfig::default());
     let packets = packets((0..count).map(message));
     measured_of(&mut serf, &mut |serf| gossip::take_packets(serf, &packets));
 }
 
-/// Sends one message for each member to a node that knows this many.
+/// Sends one message per member to a node that knows `count` members.
 fn among(count: usize, message: impl Fn(usize) -> Vec<u8>) {
     let mut serf = members(count);
     let packets = packets((0..count).map(message));

@@ -1,4 +1,4 @@
-//! Messages of DNS and multicast DNS, by the number of labels, questions and records, and by the number of members.
+//! DNS and mDNS messages, scaled by the number of labels, questions, records or members.
 
 use std::time::{Duration, Instant};
 
@@ -12,17 +12,17 @@ use crate::Row;
 use crate::counting::measured;
 use crate::node::fleet::Fleet;
 
-/// Types of records.
+/// Record types.
 const PTR: u8 = 12;
 const SRV: u8 = 33;
-/// A pointer to the name of the first question.
+/// A compression pointer to the name in the first question.
 const FIRST_NAME: &[u8] = &[0xc0, 12];
 
 pub(crate) const ROWS: &[Row] = &[
     ("dns-labels", 60, |n| {
         look_up(1, &message(0, &[question(&b"\x01a".repeat(n), PTR)], &[]));
     }),
-    // Nobody may have such names: they cost no more than their first 255 bytes.
+    // Overlong names are invalid and must cost no more than their first 255 bytes.
     ("dns-labels-endless", 16_000, |n| {
         look_up(1, &message(0, &[question(&b"\x01a".repeat(n), PTR)], &[]));
     }),
@@ -76,7 +76,7 @@ fn message(flags: u8, questions: &[Vec<u8>], records: &[Vec<u8>]) -> Vec<u8> {
     .concat()
 }
 
-/// Asks for names of a cluster with this many members, over TCP.
+/// Sends a DNS question over TCP to a cluster with this many members.
 fn look_up(members: usize, message: &[u8]) {
     let mut cluster = Fleet::new("me");
     let mut tags = Tags::new();
@@ -87,12 +87,12 @@ fn look_up(members: usize, message: &[u8]) {
         cluster.put(Member::alive(format!("n{at}"), ip, 7946).with_tags(tags.clone()));
     }
     let mut dns = Dns::new("serf", 1, StdRng::seed_from_u64(1)).expect("a domain");
-    // The next question makes an index.
+    // The first question builds the index, so it is not measured.
     dns.answer(message, Source::Stream, &cluster);
     measured(&mut || drop(dns.answer(message, Source::Stream, &cluster)));
 }
 
-/// Receives a packet of multicast DNS as a question and as an answer.
+/// Receives an mDNS packet both as a question and as a response.
 fn hear(questions: &[Vec<u8>], records: &[Vec<u8>]) {
     let now = Instant::now();
     let mut mdns =

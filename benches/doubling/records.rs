@@ -1,4 +1,4 @@
-//! Records for clients, by the number of records and of clients.
+//! Stream records, scaled by the number of records or clients.
 
 use std::time::Instant;
 
@@ -6,7 +6,7 @@ use serfling::cluster::Cluster;
 use serfling::http::{self, HttpServer};
 use serfling::log_ring::Level;
 use serfling::node::Node;
-use serfling::rpc::{Gathered, Peer, Service, SessionId};
+use serfling::rpc::{GatherBuffer, Peer, Service, SessionId};
 use serfling::serf::Serf;
 
 use crate::counting::measured;
@@ -15,19 +15,19 @@ use crate::requests::{
 };
 use crate::{Row, gossip, node};
 
-/// A node that speaks HTTP too.
+/// A node that also serves HTTP.
 fn http_node(members: usize) -> (Node<Serf>, Instant) {
     let (mut node, now) = serf_node(members);
     node.set_http(HttpServer::new(now, http::Config::default()).expect("it starts"));
     (node, now)
 }
 
-/// A client of HTTP that asks for this and takes the first bytes.
+/// Connects an HTTP client, requests `path` and drains the initial output.
 fn http_client(node: &mut Node<Serf>, now: Instant, path: &str) -> SessionId {
     let id = node.accept(now, Peer::Unix(1), Service::Http);
     let request = format!("GET {path} HTTP/1.1\r\nHost: ::1\r\n\r\n");
     say(node, now, id, request.as_bytes());
-    node::take(node, id, &mut Gathered::default());
+    node::take(node, id, &mut GatherBuffer::default());
     id
 }
 
@@ -70,7 +70,7 @@ pub(crate) const ROWS: &[Row] = &[
         });
     }),
     ("event-records-waiting", 1000, |n| {
-        // The records wait, and are then taken in small pieces.
+        // The records queue up and are then drained in small chunks.
         let (mut node, now) = serf_node(1);
         let id = node::subscriber(&mut node, now, "user");
         measured(&mut || {
@@ -80,7 +80,7 @@ pub(crate) const ROWS: &[Row] = &[
                     let _ = cluster.user_event(now, &name, b"x", false);
                 });
             }
-            let mut gathered = Gathered::default();
+            let mut gathered = GatherBuffer::default();
             while node.connections().pending_bytes(id) > 0 {
                 let some = node.connections().pending(id, &mut gathered).len().min(100);
                 node.connections_mut().handle_sent(id, some);
@@ -149,7 +149,7 @@ pub(crate) const ROWS: &[Row] = &[
         let (mut node, now) = http_node(n);
         measured(&mut || {
             let id = http_client(&mut node, now, "/v1/agent/members");
-            node::take(&mut node, id, &mut Gathered::default());
+            node::take(&mut node, id, &mut GatherBuffer::default());
         });
     }),
     ("query-records", 300, |n| {

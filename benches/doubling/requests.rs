@@ -1,4 +1,4 @@
-//! Requests of RPC clients, by the size of each part that can be large.
+//! RPC requests, scaled by the size of each field that can be large.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -9,7 +9,7 @@ use serfling::gossip::internals::EnvelopeConfig;
 use serfling::log_ring::LogRing;
 use serfling::model::{NetworkCommand, NetworkEvent};
 use serfling::node::Node;
-use serfling::rpc::{Config, Gathered, Peer, Service, SessionId, Sessions};
+use serfling::rpc::{Config, GatherBuffer, Peer, Service, SessionId, Sessions};
 use serfling::serf::Serf;
 
 use crate::counting::measured;
@@ -79,8 +79,8 @@ pub(crate) const ROWS: &[Row] = &[
     }),
     ("members-of-many", 1000, |n| ask(n, &[plain("members")])),
     ("members-changing", 200, |n| {
-        // Each answer is encoded anew, as members change in between. The number of requests is constant, as one per
-        // member would be quadratic.
+        // Each response is encoded again, because members change in between. The number of requests is constant, because one
+        // request per member would be quadratic.
         let (mut node, now) = serf_node(n);
         let id = node::client(&mut node, now);
         measured(&mut || {
@@ -241,7 +241,7 @@ pub(crate) const ROWS: &[Row] = &[
             let id = node::client(&mut node, now);
             node.handle_bytes(now, id, &plain("members"));
         }
-        // These do not read.
+        // These clients never read.
         while node.connections_mut().poll_dirty().is_some() {}
         node.handle_ready(now);
         let ids: Vec<_> = (0..n).map(|_| node::client(&mut node, now)).collect();
@@ -314,7 +314,7 @@ pub(crate) fn serf_node(members: usize) -> (Node<Serf>, Instant) {
     (node, now)
 }
 
-/// The same node, and its log.
+/// Like `serf_node`, but also returns the node's log.
 pub(crate) fn serf_node_with_log(members: usize) -> (Node<Serf>, Instant, Arc<LogRing>) {
     let mut serf = gossip::serf(EnvelopeConfig::default());
     if members > 1 {
@@ -325,7 +325,7 @@ pub(crate) fn serf_node_with_log(members: usize) -> (Node<Serf>, Instant, Arc<Lo
         gossip::merge(&mut serf, 0, &gossip::sealed(plain, members as u32));
     }
     let now = gossip::now();
-    // No limit is to make it cheap.
+    // Raise the limits, so that rejections do not hide the cost.
     let mut config = Config::default();
     config.filters_max = usize::MAX / 2;
     config.outbox_bytes_max = 1 << 30;
@@ -336,9 +336,9 @@ pub(crate) fn serf_node_with_log(members: usize) -> (Node<Serf>, Instant, Arc<Lo
     (node, now, log)
 }
 
-/// Does all the work that a loop would do now.
+/// Does all the work that the event loop would do now.
 pub(crate) fn go_on(node: &mut Node<Serf>, now: Instant) {
-    let mut gathered = Gathered::default();
+    let mut gathered = GatherBuffer::default();
     loop {
         while let Some(id) = node.connections_mut().poll_dirty() {
             node::take(node, id, &mut gathered);
@@ -388,7 +388,7 @@ fn query(field: &str, value: Value) {
     ask(1, &[request("query", body)]);
 }
 
-/// A user event of this node.
+/// Publishes a user event from this node.
 pub(crate) fn publish(node: &mut Node<Serf>, now: Instant, name: &str, payload: &[u8]) {
     let published = |cluster: &mut Serf| cluster.user_event(now, name, payload, false);
     node.with_cluster(now, published).unwrap();

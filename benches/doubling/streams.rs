@@ -1,4 +1,4 @@
-//! Messages of other nodes on streams, by their size.
+//! Gossip stream messages, scaled by their size.
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;

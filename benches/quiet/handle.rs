@@ -1,5 +1,5 @@
-//! Measures how soon an event published by another thread, through a [`Handle`](serfling::node::Handle), reaches a
-//! subscriber of a sleeping server.
+//! Measures the latency from publishing an event on another thread, through a [`Handle`](serfling::node::Handle), to its
+//! delivery to a subscriber of an idle server.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use crate::common::lone::{lone_config, lone_node};
 
 /// Number of events, which are published one at a time.
 const EVENTS: usize = 1000;
-/// Time between two events, in which the loop falls asleep.
+/// Time between events, during which the event loop goes to sleep.
 const PAUSE: Duration = Duration::from_millis(1);
 
 /// Measures, and prints the median and the 99th percentile.

@@ -1,13 +1,13 @@
-//! Measures how soon an idle node reacts, ours and Serf's in one run.
+//! Measures how quickly an idle node reacts, for serfling and Serf in the same run.
 //!
-//! `cargo bench --bench quiet` prints a table in Markdown with machine, versions and date, and whether the bound holds
-//! for each row: in the median, at most 5 ms later than Serf. `cargo bench --bench quiet -- WORD…` measures
-//! the rows whose names begin with one of these words; [`scenes`] lists them, and `handle` measures our server alone.
-//! The environment variable `SERFLING_TEST_PROGRAM` selects another build of our agent.
+//! `cargo bench --bench quiet` prints a Markdown table with the machine, versions and date. Each row shows whether serfling's
+//! median is at most 5 ms slower than Serf's. `cargo bench --bench quiet -- WORD…` measures only the rows whose names start with
+//! one of the words. [`scenes`] lists the rows, and `handle` measures only the embedded serfling server. The environment
+//! variable `SERFLING_TEST_PROGRAM` selects another serfling build.
 //!
-//! Nothing may wake the node under test, so it is not polled: connections are opened before and stay silent, and the
-//! effect is observed at the other end. Before each measurement all nodes rest for a random time, so that their timers
-//! are out of step with it. Both kinds take turns within a round.
+//! Nothing may wake the node under test, so it is never polled: connections are opened in advance and stay silent, and the
+//! effect is observed at the other end. Before each measurement, all nodes idle for a random time so that their timers are not
+//! synchronized with it. The two implementations alternate within each round.
 
 #![allow(
     clippy::expect_used,
@@ -35,13 +35,13 @@ use scenes::{ROWS, Row, Scene};
 use serfling::reactor::system_random;
 use table::{Bound, head, number, row};
 
-/// Range of the rest before a measurement, in milliseconds.
+/// Range of the idle time before a measurement, in milliseconds.
 const REST_MILLIS: std::ops::Range<u64> = 1200..2500;
-/// How much later than Serf a node may react, in milliseconds.
+/// How much slower than Serf a node may react, in milliseconds.
 const LATER_MILLIS_MAX: f64 = 5.0;
 
 fn main() {
-    // `cargo bench` adds a flag of its own.
+    // `cargo bench` passes `--bench`.
     let wanted: Vec<String> = std::env::args()
         .skip(1)
         .filter(|argument| argument != "--bench")
@@ -70,7 +70,7 @@ fn main() {
     }
 }
 
-/// The times of one kind, in milliseconds, for each column of a row.
+/// One implementation's timings in milliseconds, for each column of a row.
 type Times = Vec<Vec<f64>>;
 
 fn measure(what: &Row) {

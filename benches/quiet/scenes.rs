@@ -1,4 +1,4 @@
-//! The measurements: nodes, their tasks, and the place where the effect is observed.
+//! The benchmark scenarios. Each sets up nodes, triggers an action, and observes its effect.
 
 #[cfg(feature = "mdns")]
 mod discovery;
@@ -17,12 +17,12 @@ use serfling::model::MemberEventKind;
 use crate::common::agent::{Agent, Kind, free_port};
 use crate::common::wait_for;
 
-/// Time limit for anything. After that the bench fails.
+/// Timeout for any wait, after which the benchmark fails.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A measurement with nodes of one kind.
+/// A scenario whose nodes all run the same implementation.
 pub(crate) trait Scene {
-    /// Prepares a single measurement. The nodes rest afterwards.
+    /// Prepares a single measurement. The nodes idle afterwards.
     fn prepare(&mut self) {}
 
     /// Gives a node a task and waits for the effect. Returns a time for each column of the row.
@@ -34,12 +34,12 @@ pub(crate) trait Scene {
 
 /// A row of the table.
 pub(crate) struct Row {
-    /// Its name on the command line.
+    /// The row's name on the command line.
     pub(crate) name: &'static str,
-    /// The names of its times, one for each column.
+    /// The labels of the row's timings, one per column.
     pub(crate) figures: &'static [&'static str],
     pub(crate) rounds: usize,
-    /// Number of scenes of each kind. Each is measured once per round; there are more if the results vary more.
+    /// Number of scenario instances per implementation, each measured once per round. Noisier scenarios have more instances.
     pub(crate) copies: usize,
     pub(crate) begin: fn(Kind) -> Box<dyn Scene>,
 }
@@ -162,7 +162,7 @@ fn try_connect(rpc_port: u16) -> Option<Client> {
     Client::connect(&options).ok()
 }
 
-/// Waits until an agent ends.
+/// Waits until an agent exits.
 fn wait_exit(agent: &mut Agent) -> ExitStatus {
     let deadline = Instant::now() + PATIENCE;
     loop {

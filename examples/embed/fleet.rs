@@ -1,5 +1,5 @@
-//! A cluster of the program's own, for the examples `embed_mio` and `embed_tokio`: members that the program knows of, events
-//! that reach its RPC clients, and queries that it answers itself.
+//! A custom backend shared by the `embed_mio` and `embed_tokio` examples. The application supplies the members, delivers events
+//! to its RPC clients, and responds to queries itself.
 
 use std::time::{Duration, Instant};
 
@@ -10,10 +10,10 @@ use serfling::model::{
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The members, and the queries that they are asked.
+/// The member list and the open queries.
 pub(crate) struct Fleet {
     members: MemberTable,
-    /// Queries that wait for their answer until then.
+    /// Queries that await a response, with their deadlines.
     queries: Vec<(QueryId, Instant)>,
 }
 
@@ -25,7 +25,7 @@ impl Fleet {
         }
     }
 
-    /// Adds or changes a member, and tells subscribers of it.
+    /// Adds or updates a member and notifies subscribers.
     pub(crate) fn put(&mut self, member: Member) {
         self.members.put(member);
     }
@@ -62,11 +62,11 @@ impl Cluster for Fleet {
         Ok(())
     }
 
-    /// All living members receive the query, and this program answers it.
+    /// All live members receive the query, and the application responds to it.
     fn query(&mut self, now: Instant, request: QueryRequest) -> Result<QueryId, ClusterError> {
         let (query, asked) = self.members.ask(&request)?;
         let is_for_local = asked.contains(self.members.local());
-        // `reachability` only wants to know who receives its ping.
+        // The `reachability` command only needs acks for its ping.
         if !is_for_local || request.name == "_serf_ping" {
             self.members.end_query(query);
             return Ok(query);
@@ -92,7 +92,7 @@ impl Cluster for Fleet {
         Ok(())
     }
 
-    /// Joins, leaves, tags and keys are the program's own business here; a leave ends it.
+    /// This backend does not support joins, tags or keys. A leave stops the application.
     fn start(&mut self, _: Instant, operation: Operation) -> OperationId {
         let operation_id = self.members.begin_operation();
         let outcome = match operation {

@@ -1,13 +1,15 @@
-//! This machine's addresses, and the rule that chooses the one to announce to other nodes.
+//! Chooses which of the host's addresses to advertise to other nodes.
 //!
-//! When the node listens on all of this machine's addresses, it announces one of a private network: a public address is
-//! announced only if it is configured, and with a loopback address every other node would contact itself. The first choice
-//! is Serf's (hashicorp/go-sockaddr), as `tests/cluster/addresses.rs` compares it, except that addresses for containers come
-//! last. Unlike Serf this needs no `ip` command to find the default route. Two machines on one cable give themselves link-local IPv4
-//! addresses, which are announced as long as there is no other. Those of IPv6 are never, as each machine needs another zone with them.
+//! A node that binds a wildcard address advertises a private address. A public address is advertised only if it is configured,
+//! and a loopback address would make every other node contact itself. The initial choice matches Serf's (hashicorp/go-sockaddr),
+//! which `tests/cluster/addresses.rs` verifies, except that container bridges rank last. Unlike Serf, the agent does not need
+//! the `ip` command to find the default route.
 //!
-//! Later choices follow [one rule](Announced::next), a pure function of the machine's addresses and of those that were
-//! announced before. [`moves`](super::moves) applies it.
+//! A self-assigned IPv4 link-local address, as on a direct cable between two hosts, is advertised only while there is no other
+//! address. IPv6 link-local addresses are never advertised, because their zone ID differs on each host.
+//!
+//! Later choices follow [a single rule](AdvertiseHistory::next), which is a pure function of the host's addresses and the previously
+//! advertised addresses. [`moves`](super::moves) applies the rule.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -20,29 +22,30 @@ use super::StartError;
 use crate::model::Cidr;
 use crate::reactor::bind::local_addresses;
 
-/// Private networks: those of RFC 6890 that have a special purpose and are forwarded. Serf takes all of
-/// `2001::/16`, except [`NOT_PRIVATE`].
+/// Private networks: the forwardable special-purpose ranges of RFC 6890. Serf includes all of `2001::/16`, except
+/// [`NOT_PRIVATE`].
 const PRIVATE: &str = "10.0.0.0/8 100.64.0.0/10 172.16.0.0/12 192.88.99.0/24 192.168.0.0/16 198.18.0.0/15 \
                        64:ff9b::/96 100::/64 2001::/16 2002::/16 fc00::/7";
 const NOT_PRIVATE: &str = "2001:10::/28 2001:db8::/32";
-/// Linux's table of IPv4 routes.
+/// Linux's IPv4 routing table.
 const ROUTES: &str = "/proc/net/route";
 
-/// Interfaces whose names begin like this are for containers and virtual machines.
+/// Name prefixes of the interfaces for containers and virtual machines.
 const CONTAINERS: [&str; 12] = [
     "docker", "podman", "cni", "cbr", "kube", "weave", "lxcbr", "lxdbr", "incusbr", "virbr",
     "vboxnet", "vmnet",
 ];
-/// Number of earlier addresses to which a node may return.
+/// Number of previously advertised addresses that a node can return to.
 const PLACES_MAX: usize = 8;
 
-/// The address of an interface to bind: `bind`, which the interface must have, or the interface's first address.
+/// The address to bind on an interface: `bind`, which must belong to the interface, or the first usable address if `bind` is a
+/// wildcard.
 pub(super) fn interface_address(name: &str, bind: IpAddr) -> Result<IpAddr, StartError> {
     let addresses = addresses_of(name)?;
     let mut ips = addresses.iter();
     let (found, reason) = if bind.is_unspecified() {
         let usable = ips.find(|interface| !interface.is_link_local());
-        let usable = usable.or_else(|| addresses.iter().find(|it| is_of_cable(it)));
+        let usable = usable.or_else(|| addresses.iter().find(|it| is_ipv4_link_local(it)));
         (usable, "no usable address".to_owned())
     } else {
         let same = ips.find(|interface| interface.ip() == bind);
@@ -58,7 +61,7 @@ pub(super) fn refused_interface(name: &str, reason: &str) -> StartError {
     StartError::new(format!("interface {name}: {reason}"), &cause)
 }
 
-/// The addresses of an interface, at least one.
+/// The addresses of an interface. Fails if there are none.
 pub(super) fn addresses_of(name: &str) -> Result<Vec<Interface>, StartError> {
     let all = if_addrs::get_if_addrs()?.into_iter();
     let (found, others): (Vec<_>, Vec<_>) = all.partition(|interface| interface.name == name);
@@ -73,10 +76,10 @@ pub(super) fn addresses_of(name: &str) -> Result<Vec<Interface>, StartError> {
     Ok(found)
 }
 
-/// The address that a node announces from its start. A machine whose network is not there yet has only a loopback address, which
-/// the node announces until there is another one.
+/// Chooses the address to advertise at startup. If the network is not up yet, the node advertises the loopback address until
+/// another address appears.
 pub(super) fn choose() -> Result<IpAddr, StartError> {
-    let machine = Machine::look().map_err(|error| {
+    let machine = HostAddresses::look().map_err(|error| {
         let text = format!(
             "cannot list the addresses of this host: {error}; set -advertise=ADDRESS to an address that other nodes can reach"
         );
@@ -97,12 +100,12 @@ pub(super) fn choose() -> Result<IpAddr, StartError> {
     })
 }
 
-/// Which of the machine's addresses a node may announce.
+/// Which of the host's addresses a node may advertise.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Scope {
-    /// Those of private networks that other machines can reach.
+    /// Private addresses that other hosts can reach.
     Private,
-    /// Those of one interface (`-iface`).
+    /// The addresses of one interface (`-iface`).
     Interface(String),
 }
 
@@ -110,17 +113,17 @@ impl Scope {
     fn includes(&self, address: &Interface, default_interface: Option<&str>) -> bool {
         match self {
             Self::Private => {
-                (is_private(address.ip()) || is_of_cable(address))
+                (is_private(address.ip()) || is_ipv4_link_local(address))
                     && !is_for_containers(address, default_interface)
             }
             Self::Interface(name) => {
-                address.name == *name && (!address.is_link_local() || is_of_cable(address))
+                address.name == *name && (!address.is_link_local() || is_ipv4_link_local(address))
             }
         }
     }
 }
 
-/// An address that was announced, with its interface and network.
+/// An advertised address, with its interface and subnet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Place {
     ip: IpAddr,
@@ -138,7 +141,7 @@ impl Place {
         }
     }
 
-    /// Whether the machine has another address in the same network now, such as from DHCP.
+    /// Whether `address` is on the same interface and subnet, as after a new DHCP lease.
     fn is_beside(&self, address: &Interface) -> bool {
         let network = self.network.as_ref();
         self.interface == name_of(address)
@@ -146,18 +149,18 @@ impl Place {
     }
 }
 
-/// The addresses that a node has announced, and the rule for the next one.
+/// The history of advertised addresses, and the rule for choosing the next address.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Announced {
+pub(super) struct AdvertiseHistory {
     scope: Scope,
     present: Place,
-    /// Those before it, the earliest first.
+    /// The previously advertised addresses, oldest first.
     earlier: Vec<Place>,
 }
 
-impl Announced {
-    /// The node announces `ip` from its start.
-    pub(super) fn new(scope: Scope, ip: IpAddr, machine: &Machine) -> Self {
+impl AdvertiseHistory {
+    /// Starts the history with `ip`, the address advertised at startup.
+    pub(super) fn new(scope: Scope, ip: IpAddr, machine: &HostAddresses) -> Self {
         let address = machine.all.iter().find(|address| address.ip() == ip);
         let unknown = || Place {
             ip,
@@ -171,30 +174,30 @@ impl Announced {
         }
     }
 
-    /// The announced address.
+    /// The currently advertised address.
     pub(super) const fn ip(&self) -> IpAddr {
         self.present.ip
     }
 
-    /// The rule: what to announce when the machine has these addresses.
+    /// Chooses the address to advertise, given the host's current addresses.
     ///
-    /// 1. The earliest announced address that the machine has, or has again. So the present one stays, whatever happens to
-    ///    the default route, and a node that had to move returns when it can. An address of the same network counts as the
-    ///    same place.
-    /// 2. If there is none: the best other address, first on the same interface.
-    /// 3. If there is no other that machines could reach: the present one, although it is gone. An address for containers is
-    ///    the same on many machines, so each would take the others for itself.
-    pub(super) fn next(&self, machine: &Machine) -> Self {
+    /// 1. Prefer the earliest advertised address that the host still has, or has again. The current address therefore survives
+    ///    changes of the default route, and a node that had to move returns when it can. A new address on the same interface and
+    ///    subnet counts as the same address.
+    /// 2. Otherwise, use the best remaining address, preferring the same interface.
+    /// 3. If no address is reachable from other hosts, keep the current address although it is gone. A container bridge has the
+    ///    same address on many hosts, so each node would mistake the other nodes for itself.
+    pub(super) fn next(&self, machine: &HostAddresses) -> Self {
         let default = machine.default_interface.as_deref();
         let usable = machine.all.iter();
         let mut usable: Vec<&Interface> = usable
             .filter(|address| self.scope.includes(address, default))
             .collect();
         let has_others = match self.scope {
-            Scope::Private => !machine.has_only_cables(),
-            Scope::Interface(_) => !usable.iter().all(|address| is_of_cable(address)),
+            Scope::Private => !machine.has_only_link_local(),
+            Scope::Interface(_) => !usable.iter().all(|address| is_ipv4_link_local(address)),
         };
-        usable.retain(|address| !has_others || !is_of_cable(address));
+        usable.retain(|address| !has_others || !is_ipv4_link_local(address));
         let found_again = |place: &Place| {
             let same = usable.iter().find(|address| address.ip() == place.ip);
             same.or_else(|| usable.iter().find(|address| place.is_beside(address)))
@@ -225,18 +228,18 @@ impl Announced {
     }
 }
 
-/// The machine's addresses and its default route at one time.
+/// A snapshot of the host's addresses and default route.
 #[derive(Debug, Clone)]
-pub(super) struct Machine {
+pub(super) struct HostAddresses {
     all: Vec<Interface>,
     default_interface: Option<String>,
 }
 
-impl Machine {
-    /// Asks the system.
+impl HostAddresses {
+    /// Queries the operating system.
     ///
     /// # Errors
-    /// The system can't list the addresses.
+    /// The addresses cannot be listed.
     pub(super) fn look() -> io::Result<Self> {
         // Without this file no interface is preferred.
         let routes = std::fs::read_to_string(ROUTES).unwrap_or_default();
@@ -249,16 +252,16 @@ impl Machine {
         })
     }
 
-    /// Whether does not have the address at which another machine could reach it.
+    /// Whether the host has no address that another host could reach.
     fn is_offline(&self) -> bool {
         let mut addresses = self.all.iter();
         addresses.all(|address| {
-            address.is_loopback() || address.is_link_local() && !is_of_cable(address)
+            address.is_loopback() || address.is_link_local() && !is_ipv4_link_local(address)
         })
     }
 
-    /// Whether other machines reach it only at addresses that it has given itself.
-    fn has_only_cables(&self) -> bool {
+    /// Whether other hosts can reach this host only at link-local addresses.
+    fn has_only_link_local(&self) -> bool {
         let default = self.default_interface.as_deref();
         let mut addresses = self.all.iter();
         addresses.all(|address| {
@@ -266,12 +269,13 @@ impl Machine {
         })
     }
 
-    /// The address to announce at the start.
+    /// The address to advertise at startup.
     fn best(&self) -> Option<IpAddr> {
         let default = self.default_interface.as_deref();
-        let cables_count = self.has_only_cables();
+        let cables_count = self.has_only_link_local();
         let usable = self.all.iter();
-        let usable = usable.filter(|it| is_private(it.ip()) || cables_count && is_of_cable(it));
+        let usable =
+            usable.filter(|it| is_private(it.ip()) || cables_count && is_ipv4_link_local(it));
         let best = usable.min_by_key(|address| {
             (
                 is_for_containers(address, default),
@@ -282,13 +286,14 @@ impl Machine {
     }
 }
 
-/// Sorts addresses: the interface of the default route, IPv4, the larger network, the older interface.
+/// The sort key for addresses. Prefers the default route's interface, then IPv4, then the larger subnet, then the older
+/// interface.
 fn preference(address: &Interface, default_interface: Option<&str>) -> (bool, bool, u8, u32) {
     (
         default_interface != Some(name_of(address)),
         address.ip().is_ipv6(),
         prefix_bits(address),
-        // Newer interfaces have higher numbers.
+        // Newer interfaces have higher indices.
         address.index.unwrap_or(u32::MAX),
     )
 }
@@ -300,8 +305,8 @@ const fn prefix_bits(address: &Interface) -> u8 {
     }
 }
 
-/// Whether an address is for containers and virtual machines on this machine, by the names that Docker, Podman, Kubernetes,
-/// LXC, libvirt, VirtualBox and VMware give their interfaces.
+/// Whether an address belongs to a bridge for local containers or virtual machines, judging by the interface names that Docker,
+/// Podman, Kubernetes, LXC, libvirt, VirtualBox and VMware use.
 fn is_for_containers(address: &Interface, default_interface: Option<&str>) -> bool {
     let name = name_of(address);
     // A network that was created by `docker network create`.
@@ -312,8 +317,8 @@ fn is_for_containers(address: &Interface, default_interface: Option<&str>) -> bo
     (is_theirs || of_docker) && default_interface != Some(name)
 }
 
-/// Whether a machine has given itself this address, as nobody else did, and others on the same cable can reach it.
-fn is_of_cable(address: &Interface) -> bool {
+/// Whether this is a self-assigned IPv4 link-local address, which hosts on the same link can reach.
+fn is_ipv4_link_local(address: &Interface) -> bool {
     address.ip().is_ipv4() && address.is_link_local()
 }
 
@@ -335,18 +340,18 @@ fn gateway_interface(routes: &str) -> Option<&str> {
         let flags = u32::from_str_radix(fields.nth(1)?, 16).ok()?;
         let mask = fields.nth(3)?;
         let is_default = [destination, mask] == ["00000000"; 2];
-        // The first two flags: it is in use, and it leads to a gateway.
+        // The flags `RTF_UP` and `RTF_GATEWAY`.
         (is_default && flags & 0b11 == 0b11).then_some(name)
     })
 }
 
-/// The name of an interface, without the part that an alias adds after a colon.
+/// The name of an interface without its `:alias` suffix.
 fn name_of(interface: &Interface) -> &str {
     interface.name.split(':').next().unwrap_or_default()
 }
 
-/// Whether an interface is switched on, with or without a cable. The routes show it for an interface without a cable,
-/// as they stay while it is on. IPv6 addresses disappear when an interface is switched off.
+/// Whether an interface is administratively up, with or without carrier. An interface without carrier is recognized by its
+/// routes, which remain while the interface is up. IPv6 addresses disappear when an interface goes down.
 fn is_up(interface: &Interface, routes: &str) -> bool {
     let has_route = |line: &str| line.split_whitespace().next() == Some(name_of(interface));
     interface.ip().is_ipv6() || interface.is_oper_up() || routes.lines().any(has_route)
@@ -383,8 +388,8 @@ mod tests {
         }
     }
 
-    /// A machine with these addresses, such as `eth0 10.1.2.3/24`, which are separated by commas.
-    fn machine(addresses: &str, default: &str) -> Machine {
+    /// Builds a host from comma-separated addresses such as `eth0 10.1.2.3/24`.
+    fn machine(addresses: &str, default: &str) -> HostAddresses {
         let all = addresses.split(", ").filter(|text| !text.is_empty());
         let all = all.map(|text| {
             let (name, network) = text.split_once(' ').unwrap();
@@ -393,14 +398,14 @@ mod tests {
                 .position(|known| *known == name);
             address(name, index.unwrap_or(9) as u32, network)
         });
-        Machine {
+        HostAddresses {
             all: all.collect(),
             default_interface: Some(default.to_owned()).filter(|name| !name.is_empty()),
         }
     }
 
     #[test]
-    fn first_the_default_route_then_ipv4_then_the_larger_network_then_the_older_interface() {
+    fn initial_address_follows_preference_order() {
         for (addresses, default, expected) in [
             (
                 "eth0 192.168.5.5/24, wlan0 10.1.2.3/24, tun0 10.2.0.1/16, x fd00::5/8",
@@ -425,13 +430,13 @@ mod tests {
                 "x",
                 "none",
             ),
-            // A cable without a router.
+            // A direct link without a router.
             (
                 "lo 127.0.0.1/8, eth0 169.254.1.1/16, eth0 fe80::1/64, docker0 172.17.0.1/16",
                 "",
                 "169.254.1.1",
             ),
-            // Those for containers come last, unless they lead everywhere.
+            // Container bridges rank last, unless they have the default route.
             (
                 "docker0 172.17.0.1/16, eth0 192.168.5.5/24",
                 "",
@@ -457,9 +462,9 @@ mod tests {
     }
 
     #[test]
-    fn the_announced_address_follows_one_rule() {
+    fn advertised_address_tracks_host_changes() {
         const BOTH: &str = "eth0 10.1.2.3/24, wlan0 192.168.5.5/24";
-        // What happens, and after each step the machine's addresses, its default interface, and what is announced.
+        // Each scenario lists, per step, the host's addresses, its default interface, and the expected advertised address.
         for (what, steps) in [
             (
                 "a VPN takes the default route",
@@ -556,7 +561,8 @@ mod tests {
             let (first, default, ip) = steps[0];
             let first = machine(first, default);
             assert_eq!(first.best(), Some(ip.parse().unwrap()), "{what}");
-            let mut announced = Announced::new(Scope::Private, first.best().unwrap(), &first);
+            let mut announced =
+                AdvertiseHistory::new(Scope::Private, first.best().unwrap(), &first);
             for (addresses, default, expected) in steps {
                 announced = announced.next(&machine(addresses, default));
                 let ip = announced.ip().to_string();
@@ -566,10 +572,10 @@ mod tests {
     }
 
     #[test]
-    fn with_an_interface_only_its_addresses_count() {
+    fn interface_scope_ignores_other_interfaces() {
         let start = machine("eth0 8.8.4.4/24, wlan0 192.168.5.5/24", "wlan0");
         let scope = Scope::Interface("eth0".to_owned());
-        let mut announced = Announced::new(scope, "8.8.4.4".parse().unwrap(), &start);
+        let mut announced = AdvertiseHistory::new(scope, "8.8.4.4".parse().unwrap(), &start);
         for (addresses, expected) in [
             ("wlan0 192.168.5.5/24", "8.8.4.4"),
             ("wlan0 192.168.5.5/24, eth0 fe80::1/64", "8.8.4.4"),

@@ -60,7 +60,7 @@ impl Report {
 
     fn try_everything(&mut self, config: &Config, is_meant: &dyn Fn(&str) -> bool) {
         // Exceeding the file size limit raises SIGXFSZ, which must not kill the check.
-        self.take(daemon::bear_signals());
+        self.take(daemon::catch_unused_signals());
         self.take(daemon::raise_limit());
         if let Some(facility) = config.syslog {
             let connected = Syslog::connect(facility);

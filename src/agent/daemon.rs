@@ -1,9 +1,8 @@
-//! The life of the agent's process: start, service and end, and the signals that it deals with.
+//! The lifecycle of the agent process: startup, the main loop, shutdown and signal handling.
 //!
-//! Some signals end a process that does not handle them, but not Serf's agent, as Go's runtime catches most of
-//! them. This agent must survive the same ones. Measured: Serf ends with SIGQUIT, SIGILL, SIGTRAP, SIGABRT,
-//! SIGBUS, SIGFPE, SIGSEGV, SIGSTKFLT, SIGSYS and the first real-time signal. So does this agent, by the system's
-//! default action.
+//! Go's runtime catches most signals whose default action is to terminate the process, so the Serf agent survives them, and this
+//! agent must survive the same set. In measurements, Serf exits on SIGQUIT, SIGILL, SIGTRAP, SIGABRT, SIGBUS, SIGFPE, SIGSEGV,
+//! SIGSTKFLT, SIGSYS and the first real-time signal. This agent keeps the default action for those signals.
 
 use std::fmt;
 use std::hash::RandomState;
@@ -27,10 +26,10 @@ use super::discovery::Discovery;
 use super::heap::Heap;
 use super::log::{LogControl, install};
 use super::metrics::{self, Reporter};
-use super::moves::Moves;
+use super::moves::AddressWatcher;
 use super::program::{Command, Exit, Program};
 use super::serf_config;
-use super::systemd::tell_manager;
+use super::systemd::notify_service_manager;
 use crate::node::files::{Access, replace};
 use crate::node::{NodeEvent, RunError, Server, ServerError};
 use crate::reactor::helpers::Helpers;
@@ -40,28 +39,29 @@ use crate::serf::{AfterLeave, Serf};
 use crate::util::address::{AddrParts, RpcAddr};
 use crate::util::secret::Secret;
 
-/// Signals that are passed to the loop.
+/// Signals that are delivered to the event loop.
 const WATCHED: [i32; 5] = [SIGINT, SIGTERM, SIGHUP, SIGUSR1, SIGCHLD];
-/// Signals that have no effect.
-const BORNE: [i32; 8] = [
+/// Signals that are caught and discarded.
+const DISCARDED_SIGNALS: [i32; 8] = [
     SIGALRM, SIGIO, SIGPIPE, SIGPROF, SIGUSR2, SIGVTALRM, SIGXCPU, SIGXFSZ,
 ];
-/// Power failure, on Linux. The `signal-hook` package has no name for it.
+/// Linux's power failure signal, for which `signal-hook` has no constant.
 #[cfg(target_os = "linux")]
 const SIGPWR: i32 = rustix::process::Signal::POWER.as_raw();
-/// All real-time signals except the first, which ends Serf's agent.
+/// All real-time signals except the first, which terminates the Serf agent.
 #[cfg(target_os = "linux")]
 const REAL_TIME: std::ops::RangeInclusive<i32> = 35..=64;
 
-/// With fewer descriptors, an agent could not open all its sockets and files, or would serve nobody.
+/// Minimum file descriptor limit. With fewer descriptors, the agent could not open its sockets and files and still serve
+/// clients.
 const DESCRIPTORS_MIN: u64 = 32;
 
-/// Runs an agent until something ends it. `odd` are warnings about its flags, for the log.
+/// Runs the agent until it exits. `odd` contains warnings about the flags, which are logged.
 ///
 /// # Errors
-/// The caller shows it ([`say_last`](super::log::say_last)).
+/// Returns an error for the caller to print with [`say_last`](super::log::say_last).
 pub fn run(files: &[PathBuf], flags: &Settings, odd: &[String]) -> Result<Exit, StartError> {
-    bear_signals()?;
+    catch_unused_signals()?;
     let (mut config, warnings) = Config::load(flags.clone(), files, Pipes::Read)?;
     let log = install(&config)?;
     log.say("==> Starting Serf agent...");
@@ -97,7 +97,7 @@ pub fn run(files: &[PathBuf], flags: &Settings, odd: &[String]) -> Result<Exit, 
     if config.dns_addr.is_some() {
         server.serve_dns(config.dns()?);
     }
-    if let (true, Some((name, _))) = (config.rpc_auth.is_empty(), key_from_environment()) {
+    if let (true, Some((name, _))) = (config.rpc_auth.is_empty(), auth_token_from_environment()) {
         info!("agent: Using the RPC auth token from the environment variable {name}");
     }
     let (mut rpc_addr, mut http_addr) = (None, None);
@@ -119,7 +119,7 @@ pub fn run(files: &[PathBuf], flags: &Settings, odd: &[String]) -> Result<Exit, 
     }
     server.watch_signals(&WATCHED)?;
     if let (Some(path), Some(rpc_addr)) = (&config.rpc_addr_file, &rpc_addr) {
-        // Programs wait for this file, so it must appear complete.
+        // Write atomically, because other processes wait for this file to appear.
         let written = replace(path, format!("{rpc_addr}\n").as_bytes(), Access::Public);
         written.map_err(|error| address_file_error(path, &error))?;
     }
@@ -133,7 +133,7 @@ pub fn run(files: &[PathBuf], flags: &Settings, odd: &[String]) -> Result<Exit, 
     program.started(log);
     let daemon = Daemon {
         program,
-        moves: Moves::new(&config, bind_addr, &mut server),
+        moves: AddressWatcher::new(&config, bind_addr, &mut server),
         heap: Heap::new(Instant::now()),
         loader: Helpers::new("config", 1, Some(server.waker())),
         sources: (flags.clone(), files.to_vec()),
@@ -142,10 +142,10 @@ pub fn run(files: &[PathBuf], flags: &Settings, odd: &[String]) -> Result<Exit, 
     Ok(daemon.serve(server, log)?)
 }
 
-/// Raises the limit of descriptors as far as the system allows.
+/// Raises the file descriptor limit as far as the system allows.
 ///
 /// # Errors
-/// It is too low for an agent.
+/// The resulting limit is too low.
 pub(super) fn raise_limit() -> Result<(), StartError> {
     if let Err(error) = raise_descriptor_limit() {
         warn!("agent: Failed to raise the file descriptor limit: {error}");
@@ -161,8 +161,8 @@ pub(super) fn raise_limit() -> Result<(), StartError> {
     }
 }
 
-/// The RPC key that a variable sets, and the variable's name.
-fn key_from_environment() -> Option<(&'static str, Secret)> {
+/// The name of the environment variable that sets the RPC auth token, and the token.
+fn auth_token_from_environment() -> Option<(&'static str, Secret)> {
     let mut names = [RPC_AUTH_VARIABLE, CLIENT_AUTH_VARIABLE].into_iter();
     names.find_map(|name| {
         let key = std::env::var(name).ok().filter(|key| !key.is_empty());
@@ -174,7 +174,7 @@ pub(super) fn rpc_config(config: &Config) -> rpc::Config {
     let configured = Some(config.rpc_auth.clone()).filter(|key| !key.is_empty());
     let (budget, ceilings) = (config.memory_budget(), rpc::Config::default());
     rpc::Config {
-        auth_key: configured.or_else(|| key_from_environment().map(|(_, key)| key)),
+        auth_key: configured.or_else(|| auth_token_from_environment().map(|(_, key)| key)),
         clients_max: config.rpc_max_clients,
         handshake_timeout: config.rpc_handshake_timeout,
         outbox_bytes_max: config.rpc_queue_bytes,
@@ -192,7 +192,7 @@ pub(super) fn rpc_config(config: &Config) -> rpc::Config {
     }
 }
 
-/// The configured addresses of servers: what each serves, its flag, and the address.
+/// The configured listeners, each as its service, flag name and address.
 pub(super) fn addresses(config: &Config) -> impl Iterator<Item = (Service, &'static str, RpcAddr)> {
     let tcp = |address: &Option<AddrParts>| address.clone().map(RpcAddr::Tcp);
     let all = [
@@ -205,7 +205,7 @@ pub(super) fn addresses(config: &Config) -> impl Iterator<Item = (Service, &'sta
         .filter_map(|(service, flag, address)| Some((service, flag, address?)))
 }
 
-/// The error for a node that can't be created.
+/// Converts an error from creating the node.
 pub(super) fn start_error(error: impl Into<ServerError>) -> StartError {
     match error.into() {
         error @ ServerError::Serf(_) => {
@@ -225,7 +225,7 @@ fn http_config(config: &Config) -> crate::http::Config {
     };
     let addresses = http_addr.into_iter().chain(&config.metrics_addr);
     host_names.extend(addresses.map(|address| address.host.clone()));
-    // An address of a port alone has no name.
+    // An address that consists of only a port has no host name.
     host_names.retain(|name| !name.is_empty());
     let run = crate::reactor::system_random().random();
     let allowed_names = config.http_allowed_names.clone();
@@ -275,7 +275,7 @@ fn print_banner(
     line("Version", &concat!("serfling ", env!("CARGO_PKG_VERSION")));
 }
 
-/// An address that a browser on this machine can open.
+/// Replaces a wildcard with an address that a local browser can open.
 fn reachable(address: &AddrParts) -> AddrParts {
     let mut address = address.clone();
     if address.is_wildcard() {
@@ -284,7 +284,7 @@ fn reachable(address: &AddrParts) -> AddrParts {
     address
 }
 
-/// The error for an address that can't be written to its file.
+/// The error for a failure to write `rpc_addr_file`.
 pub(super) fn address_file_error(path: &Path, error: &io::Error) -> StartError {
     let text = format!(
         "cannot write the RPC address to {}: {error}",
@@ -293,23 +293,23 @@ pub(super) fn address_file_error(path: &Path, error: &io::Error) -> StartError {
     StartError::new(text, error)
 }
 
-/// What is around the agent's node.
+/// The process-level state around the agent's node.
 struct Daemon {
     program: Program,
-    moves: Moves,
+    moves: AddressWatcher,
     heap: Heap,
-    /// Loads the configuration again.
+    /// Reloads the configuration on a helper thread.
     loader: Helpers<Result<Config, StartError>>,
-    /// The flags and the paths of the configuration's files.
+    /// The command-line flags and the configuration file paths.
     sources: (Settings, Vec<PathBuf>),
-    /// For the [key](Config::forget_key) of the configuration.
+    /// Hashes the configured [encryption key](Config::forget_key).
     hasher: RandomState,
 }
 
 impl Daemon {
-    /// Serves until a client, a signal or the cluster ends the agent.
+    /// Runs the event loop until a client, a signal or the cluster stops the agent.
     fn serve(mut self, mut server: Server<Serf>, log: &LogControl) -> io::Result<Exit> {
-        tell_manager("READY=1");
+        notify_service_manager("READY=1");
         log.attend();
         loop {
             self.react(&mut server);
@@ -322,13 +322,13 @@ impl Daemon {
             let due = due.chain(self.moves.poll_timeout());
             let due = due.chain(log.poll_timeout()).min();
             match server.turn(due.map(|due| due.saturating_duration_since(Instant::now()))) {
-                // The program has got this as an event, and has said what to do.
+                // `Program` has already received the eviction as an event and reacted to it.
                 Ok(()) | Err(RunError::Evicted(_)) => {}
                 Err(RunError::Poll(error)) => return Err(error),
             }
         }
-        tell_manager("STOPPING=1");
-        // Print the log even if the agent ends before its start is complete.
+        notify_service_manager("STOPPING=1");
+        // Print the buffered log even if the agent exits before startup completes.
         log.release();
         self.program.report_unhandled();
         info!("agent: requesting serf shutdown");
@@ -340,7 +340,7 @@ impl Daemon {
         Ok(self.program.exit)
     }
 
-    /// Passes the node's events to the program, and carries out its commands.
+    /// Passes the node's events to `Program`, and executes the resulting commands.
     fn react(&mut self, server: &mut Server<Serf>) {
         let now = Instant::now();
         self.heap.handle_turn(now);
@@ -348,7 +348,7 @@ impl Daemon {
         if server.is_stopping() {
             program.start_draining(now);
         }
-        // An event may be what a timer waits for.
+        // Handle events before timers, because a timer may be waiting for one of the events.
         while let Some(event) = server.poll_event() {
             match event {
                 NodeEvent::AddressesChanged => self.moves.handle_changed(now),
@@ -393,17 +393,17 @@ impl Daemon {
     }
 }
 
-/// Makes the process survive signals that it has no use for. It catches them instead of ignoring them, because child
-/// processes would inherit ignored signals.
-pub(super) fn bear_signals() -> io::Result<()> {
+/// Makes the process survive signals that it does not use. The signals are caught rather than ignored, because child processes
+/// would inherit an ignored disposition.
+pub(super) fn catch_unused_signals() -> io::Result<()> {
     let flag = Arc::new(AtomicBool::new(false));
-    for signal in BORNE {
+    for signal in DISCARDED_SIGNALS {
         signal_hook::flag::register(signal, Arc::clone(&flag))?;
     }
     #[cfg(target_os = "linux")]
     for signal in [SIGPWR].into_iter().chain(REAL_TIME) {
         match signal_hook::flag::register(signal, Arc::clone(&flag)) {
-            // valgrind and qemu keep the last real-time signals for themselves.
+            // Valgrind and QEMU reserve the last real-time signals.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
             registered => drop(registered?),
         }

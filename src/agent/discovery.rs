@@ -26,7 +26,7 @@ use crate::serf::Serf;
 /// Most nodes that one round joins.
 const JOINS_MAX: usize = 16;
 
-/// An error about the chosen or missing interface.
+/// Creates an error about the multicast interface.
 fn refuse(reason: impl fmt::Display) -> StartError {
     let cause = io::Error::from(io::ErrorKind::AddrNotAvailable);
     StartError::new(format!("discover: {reason}"), &cause)
@@ -35,7 +35,7 @@ fn refuse(reason: impl fmt::Display) -> StartError {
 /// The interface that discovery uses, and the address that it advertises.
 type Place = (MulticastInterface, SocketAddr);
 
-/// An agent's discovery. Its owner passes time and packets to the core.
+/// The agent's discovery state. The owner passes time and packets to `core`.
 pub(super) struct Discovery {
     pub(super) core: Mdns,
     /// `None` while no usable interface exists.
@@ -87,7 +87,7 @@ impl Discovery {
                 Some(port)
             }
             Err(error) => {
-                // The sockets are opened with the next change.
+                // The next address change triggers another attempt.
                 if before.is_some() {
                     warn!("agent.mdns: Discovery is temporarily unavailable: {error}");
                 }
@@ -195,14 +195,14 @@ fn likely_interface(bind: &IpAddr, local: SocketAddr) -> Result<String, StartErr
         .ok_or_else(|| refuse(format!("no interface has the address {addr}")))
 }
 
-/// The source address of packets to the groups of multicast DNS.
+/// The source address that the system uses for the mDNS multicast groups.
 fn multicast_source() -> io::Result<IpAddr> {
     let v4 = source_ip(Ipv4Addr::UNSPECIFIED.into(), mdns::GROUP_V4.into());
     let v6 = || source_ip(Ipv6Addr::UNSPECIFIED.into(), mdns::GROUP_V6.into());
     v4.or_else(|error| v6().map_err(|_| error))
 }
 
-/// The index and addresses of the configured interface, or of the likely one.
+/// The index and addresses of the configured or inferred interface.
 fn interface(
     config: &Config,
     bind: &IpAddr,

@@ -1,19 +1,18 @@
-//! What the C library's heap holds, and giving back what of it is free: the only code of this crate that calls the C library itself.
+//! Heap statistics and trimming for glibc's allocator. This is the only module that calls the C library directly.
 
 #![allow(
     unsafe_code,
     reason = "no library wraps malloc_trim and mallinfo; the SAFETY comments say why the calls are sound"
 )]
 
-/// Gives whole pages of freed memory back to the system, wherever they lie in the heap.
+/// Returns free pages anywhere in the heap to the operating system.
 ///
-/// glibc by itself returns only those at the end of the heap, so one small block that lives on keeps megabytes. The call takes some
-/// milliseconds for tens of MiB. With other C libraries this does nothing: they have no such call.
+/// By itself, glibc releases only the top of the heap, so one small live allocation can pin megabytes. The call takes a few
+/// milliseconds for tens of MiB. Other C libraries have no equivalent, so this is a no-op there.
 pub(super) fn return_free_memory() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     {
-        // SAFETY: the signature is that of malloc_trim(3), which takes a number of bytes, has no conditions and may be called
-        // by any thread.
+        // SAFETY: the signature matches malloc_trim(3), which takes a byte count, has no preconditions and is thread-safe.
         unsafe extern "C" {
             safe fn malloc_trim(kept_at_the_end: usize) -> std::ffi::c_int;
         }
@@ -21,25 +20,25 @@ pub(super) fn return_free_memory() {
     }
 }
 
-/// How much memory the program has allocated and not freed, in bytes: modulo 4 GiB, as glibc counts. 0 with other C libraries.
+/// The number of allocated bytes, modulo 4 GiB because glibc's counters wrap. Returns 0 with other C libraries.
 pub(super) fn allocated_bytes() -> u32 {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     {
         use std::ffi::c_int;
 
-        /// What mallinfo(3) returns.
+        /// The return value of mallinfo(3).
         #[repr(C)]
         struct Mallinfo {
             others: [c_int; 4],
-            /// In blocks that have pages of their own.
+            /// Bytes in blocks allocated with `mmap`.
             hblkhd: c_int,
             unused: [c_int; 2],
-            /// In blocks of the heap.
+            /// Bytes in use on the heap.
             uordblks: c_int,
             free: [c_int; 2],
         }
-        // SAFETY: the signature is that of mallinfo(3), which has no conditions and may be called by any thread. mallinfo2 would
-        // count further, but Debian 11 does not have it.
+        // SAFETY: the signature matches mallinfo(3), which has no preconditions and is thread-safe. mallinfo2 has wider
+        // counters, but is not available on Debian 11.
         unsafe extern "C" {
             safe fn mallinfo() -> Mallinfo;
         }

@@ -54,7 +54,7 @@ const CONCURRENT_QUERIES_MAX: usize = 8;
 /// Most queued events and queries. Beyond this limit the oldest are dropped.
 const QUEUE_MAX: usize = 16_384;
 
-/// Something that the owner has to do.
+/// An operation for the owner to perform.
 #[derive(Debug, Clone, PartialEq)]
 pub enum HandlerCommand {
     /// Start a command.
@@ -72,7 +72,7 @@ pub enum HandlerCommand {
     Answer {
         /// The query.
         query: QueryId,
-        /// Its name, for the log.
+        /// The query's name, for the log.
         name: String,
         /// The response.
         payload: Vec<u8>,
@@ -81,11 +81,11 @@ pub enum HandlerCommand {
     Outcome(QueryId, QueryOutcome),
 }
 
-/// A command that runs or has left jobs in the background.
+/// A command that is running or has left background jobs behind.
 #[derive(Debug)]
 struct Job {
     command: Arc<str>,
-    /// `None` once its result was reported. Then its further output is dropped.
+    /// `None` once the result has been reported. Further output is discarded.
     run: Option<Run>,
 }
 
@@ -93,16 +93,16 @@ struct Job {
 struct Run {
     event: Arc<Event>,
     output: Tail,
-    /// Its standard error, if it is kept apart from the output.
+    /// Standard error, if it is captured separately.
     errors: Tail,
     started: Instant,
-    /// `None` while its process runs.
+    /// `None` while the process is running.
     result: Option<Result<(), ChildError>>,
     /// Whether the result has been added to the outcome of its query.
     is_recorded: bool,
     /// Whether the command was signaled because it exceeded the timeout.
     is_terminated: bool,
-    /// What happens next if nothing else does, and when.
+    /// The next deadline and its action.
     due: Option<(Instant, Due)>,
 }
 
@@ -122,25 +122,25 @@ impl Tail {
     }
 }
 
-/// What happens to a command after some time.
+/// The action to take at a command's deadline.
 #[derive(Debug, Clone, Copy)]
 enum Due {
-    /// The log tells that it is slow.
+    /// Log that the command is slow.
     Warning,
     Termination,
     Kill,
     /// The outcome stops waiting for background jobs. The response waits for their output until the given time.
     Outcome(Instant),
-    /// Its output counts as complete.
+    /// Treat the output as complete and report the result.
     Report,
 }
 
-/// Event handlers.
+/// The event handler scheduler.
 #[derive(Debug, Default)]
 pub struct Handlers {
     /// Longest time that other handlers wait for a running command.
     max_delay: Duration,
-    /// Longest run of a command; `None` for no limit.
+    /// Maximum run time of a command; `None` for no limit.
     timeout: Option<Duration>,
     /// In the order of the configuration.
     scripts: Vec<EventScript>,
@@ -150,7 +150,7 @@ pub struct Handlers {
     /// Limits the bytes in both queues.
     memory: MemoryBudget,
     next_sequence: u64,
-    /// The sequence number of the latest event that has had its turn. Commands for earlier events have been overtaken.
+    /// The sequence number of the latest event whose handlers have started. Commands for earlier events have been overtaken.
     latest_started: u64,
     /// The job that the next command waits for, and until when.
     awaited: Option<(u64, Instant)>,
@@ -162,7 +162,7 @@ pub struct Handlers {
     /// The first job that was started during shutdown.
     first_draining_job: Option<u64>,
     counters: HandlerFigures,
-    /// Run times of the commands that have ended.
+    /// Run times of the commands that have exited.
     pub(super) times: Histogram,
     commands: VecDeque<HandlerCommand>,
 }
@@ -190,7 +190,7 @@ impl Handlers {
         self.scripts = scripts.to_vec();
     }
 
-    /// The section `handlers` of `stats`.
+    /// The `handlers` section of `stats`.
     pub fn figures(&self) -> HandlerFigures {
         HandlerFigures {
             queued: self.queued() as u64,
@@ -198,7 +198,7 @@ impl Handlers {
         }
     }
 
-    /// Handles that the agent has begun to shut down.
+    /// Records that the agent has begun to shut down.
     pub(super) const fn start_draining(&mut self) {
         self.first_draining_job = Some(self.next_job);
     }
@@ -350,7 +350,7 @@ impl Handlers {
         BACKGROUND_WAIT / (1 << lingering.count().min(31))
     }
 
-    /// Handles an event of a command's process.
+    /// Handles an event from a command's process.
     pub fn handle_child(&mut self, now: Instant, job: u64, event: ChildEvent) {
         let run = self.jobs.get_mut(&job).and_then(|job| job.run.as_mut());
         match (event, run) {
@@ -362,8 +362,7 @@ impl Handlers {
         }
     }
 
-    /// Handles the end of a command's process: success, or the reason of the failure. What it left in the background may
-    /// go on to print.
+    /// Handles the exit of a command's process. Background jobs may continue to produce output.
     fn handle_exit(&mut self, now: Instant, number: u64, result: Result<(), ChildError>) {
         let job = self
             .jobs
@@ -407,7 +406,7 @@ impl Handlers {
         self.start_ready(now);
     }
 
-    /// Handles the end of a command and of all that it started, as far as it could print. Nothing follows.
+    /// Handles the final event of a job: the command has exited, and all of its background jobs have closed the output.
     fn handle_closed(&mut self, now: Instant, number: u64) {
         self.report(number);
         self.jobs.remove(&number);
@@ -415,7 +414,7 @@ impl Handlers {
         self.start_ready(now);
     }
 
-    /// Reports a command's result: answers its query, and logs what is to be known.
+    /// Reports a command's result: logs errors and output, and responds to the query, if any.
     fn report(&mut self, number: u64) {
         let outcome = self.record_outcome(number);
         let Some(job) = self.jobs.get_mut(&number) else {
@@ -483,7 +482,7 @@ impl Handlers {
         Some(HandlerCommand::Outcome(query.id, combined))
     }
 
-    /// Whether an earlier handler of the event answers, but its answer is not complete.
+    /// Whether an earlier handler of the same event has succeeded with output, and will respond once that output is complete.
     fn is_preceded(&self, number: u64, event: &Arc<Event>) -> bool {
         let earlier = self.jobs.range(..number);
         earlier.filter_map(|(_, job)| job.run.as_ref()).any(|run| {
@@ -491,7 +490,7 @@ impl Handlers {
         })
     }
 
-    /// Does what is due.
+    /// Fires the timers that are due.
     pub fn handle_timeout(&mut self, now: Instant) {
         let due = |(number, job): (&u64, &Job)| {
             let (_, due) = job.run.as_ref()?.due.filter(|(at, _)| *at <= now)?;
@@ -547,7 +546,7 @@ impl Handlers {
         due.chain(until).chain(self.query_starts).min()
     }
 
-    /// The next thing that the owner has to do.
+    /// Returns the next operation for the owner.
     pub fn poll_command(&mut self) -> Option<HandlerCommand> {
         self.commands.pop_front()
     }
@@ -588,7 +587,7 @@ fn query_start(now: Instant, event: &Event) -> Instant {
     now + (left - QUERY_RESERVE.min(left / 2))
 }
 
-/// The end of what a command printed, for the end of a log line.
+/// Formats the tail of a command's output as the suffix of a log line.
 fn last_lines(output: &[u8]) -> String {
     let output = output.trim_ascii_end();
     let last = output.len().saturating_sub(LOGGED_BYTES_MAX);

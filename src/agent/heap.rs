@@ -1,28 +1,28 @@
-//! Gives memory back to the system after a burst.
+//! Returns memory to the operating system after a burst.
 //!
-//! The C library keeps most of what a burst has used. [`Heap`] compares from time to time what the process has with what it has
-//! allocated, and if the rest has grown, returns what is free. It owns the time of the next look and the rest at the last one.
+//! The allocator retains most of the memory that a burst has used. [`Heap`] periodically compares the resident set size (RSS)
+//! with the allocated bytes, and trims the heap if the difference has grown.
 //!
-//! No agent is woken for this: it looks when it handles something else, such as the next gossip. A host program that embeds a node
-//! decides about its memory itself.
+//! The check has no timer of its own, so it never wakes an idle agent; it runs when the event loop wakes for other work.
+//! Applications that embed a node manage their own heap.
 
 use std::time::{Duration, Instant};
 
 use super::free_memory::{allocated_bytes, return_free_memory};
 use crate::reactor::resident_bytes;
 
-/// Least time between two looks.
+/// Minimum interval between checks.
 const LOOK_INTERVAL: Duration = Duration::from_secs(5);
-/// Free memory that is worth the search for it, in bytes.
+/// Minimum amount of free memory that justifies trimming, in bytes.
 const FREE_BYTES: usize = 1024 * 1024;
 
-/// Watches how much memory the process has, and how much of it is free.
+/// Tracks how much of the resident memory is not allocated.
 #[derive(Debug)]
 pub(super) struct Heap {
-    /// The next look is not before this time.
+    /// The earliest time of the next check.
     look_at: Instant,
-    /// The least that the process had besides what it had allocated since memory was returned, in bytes: its code, and free
-    /// memory that can't be returned.
+    /// The lowest overhead since the last trim, in bytes. This baseline consists of code and of free memory that cannot be
+    /// returned.
     settled: usize,
 }
 
@@ -34,7 +34,7 @@ impl Heap {
         }
     }
 
-    /// Handles a turn of the event loop: looks at the memory if it is time.
+    /// Checks the heap if the interval has elapsed. Call this once per event loop iteration.
     pub(super) fn handle_turn(&mut self, now: Instant) {
         if now >= self.look_at {
             self.look_at = now + LOOK_INTERVAL;
@@ -53,12 +53,13 @@ impl Heap {
     }
 }
 
-/// How much memory the process has besides what it has allocated, in bytes.
+/// Resident memory that is not allocated, in bytes.
 fn not_allocated() -> Option<usize> {
     resident_bytes().map(|resident| without(resident as u64, allocated_bytes()))
 }
 
-/// What of these bytes is not allocated. The C library counts modulo 4 GiB what is, so of the rest too only that much is known.
+/// Subtracts the allocated bytes from the resident bytes. glibc counts allocations modulo 4 GiB, so the result is modulo 4 GiB
+/// too.
 const fn without(resident: u64, allocated: u32) -> usize {
     (resident.saturating_sub(allocated as u64) % (1 << u32::BITS)) as usize
 }
@@ -74,17 +75,17 @@ mod tests {
     #[test]
     fn free_memory_is_returned_once() {
         let mut heap = Heap::new(Instant::now());
-        // Size of the process, what of it is allocated, and whether memory is returned.
+        // RSS in MiB, allocated MiB, and whether the heap is trimmed.
         for (size, allocated, returns) in [
             (5, 3, true),
             (5, 3, false),
             (30, 4, true),
             (6, 4, false),
-            // A burst goes on.
+            // A burst is in progress.
             (20, 18, false),
             (25, 18, true),
             (20, 18, false),
-            // It is over, but the C library has kept its memory.
+            // The burst is over, but the allocator has retained the memory.
             (20, 4, true),
             (6, 4, false),
         ] {
@@ -99,11 +100,11 @@ mod tests {
     }
 
     #[test]
-    fn memory_beyond_4_gib_that_is_in_use_is_not_free() {
+    fn overhead_is_correct_above_4_gib() {
         let (resident, free): (u64, u64) = (9 << 30, 3 << 20);
         assert_eq!(without(resident, (resident - free) as u32), 3 * MIB);
         assert_eq!(without(5 << 20, 2 << 20), 3 * MIB);
-        // Allocated and never written to.
+        // Memory that is allocated but never touched is not resident.
         assert_eq!(without(5 << 20, 6 << 20), 0);
     }
 }

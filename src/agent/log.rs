@@ -1,12 +1,11 @@
-//! The agent's log. Lines go to standard output, to syslog if that is configured, and to a [ring](LogRing) for
-//! monitors.
+//! The agent's logger. Lines go to standard output, optionally to syslog, and to a [ring buffer](LogRing) for monitors.
 //!
-//! Lines have Serf's form, `2026/11/23 15:18:48 [INFO] agent: …`, in local time. On standard output they are
-//! indented by four spaces, between the agent's own lines ([`LogControl::say`]), which begin with `==>`. While the
-//! agent starts, lines are held back until the banner is complete ([`LogControl::release`]). Standard output can have
-//! JSON objects instead, one per line, also for the agent's own lines.
+//! Lines use Serf's format, `2026/11/23 15:18:48 [INFO] agent: …`, in local time. On standard output, log lines are indented by
+//! four spaces and interleaved with status lines ([`LogControl::say`]), which start with `==>`. During startup, log lines are
+//! buffered until the banner is complete ([`LogControl::release`]). In JSON mode, both kinds of lines are written as one object
+//! per line.
 //!
-//! Logging never blocks, even if the stream has no reader (see [`Stream`]).
+//! Logging never blocks, even if nothing reads the output (see [`Stream`]).
 
 mod stream;
 
@@ -30,36 +29,36 @@ use crate::node::files::regular_file;
 use crate::util::log_ring::{CLIENT_KEY, Level, LogRing, client_of, lock, name_of};
 use crate::util::printable;
 
-/// Number of lines that are held back while the agent starts. If there are more, all are printed before the banner.
+/// Maximum number of lines buffered during startup. On overflow, all lines are printed ahead of the banner.
 const HELD_MAX: usize = 1024;
-/// How long the process waits at its end for the reader of its output.
+/// How long the process waits at exit for its output to be read.
 const LAST_LINES_TIMEOUT: Duration = Duration::from_secs(1);
-/// Longer lines are cut, in bytes.
+/// Maximum line length in bytes. Longer lines are truncated.
 const LINE_BYTES_MAX: usize = 8 * 1024;
-/// Ends a line that was cut.
+/// The suffix of a truncated line.
 const CUT_MARK: &str = " [cut]";
 
-/// Where systems keep the time zones.
-const ZONE_FOLDERS: [&str; 3] = ["/usr/share/zoneinfo", "/usr/lib/zoneinfo", "/etc/zoneinfo"];
+/// The directories that may hold the time zone database.
+const ZONE_DIRECTORIES: [&str; 3] = ["/usr/share/zoneinfo", "/usr/lib/zoneinfo", "/etc/zoneinfo"];
 
-/// The log of the process, after [`install`].
+/// The global logger, set by [`install`].
 static INSTALLED: OnceLock<LogControl> = OnceLock::new();
 
-/// Whether lines of the log are printed.
+/// Whether log lines are printed.
 enum Gate {
-    /// Lines are printed at once.
+    /// Lines are printed immediately.
     Open,
-    /// Lines, with their newlines, are held back while the agent starts, so that they follow its banner.
+    /// Newline-terminated lines are buffered during startup, so that they follow the banner.
     Holding(Vec<(Level, String)>),
-    /// Lines are no longer printed, because the start has failed and its error was the last line.
+    /// Lines are discarded, because startup has failed and the error must remain the last line.
     Shut,
 }
 
-/// The process's log, and the control over it.
+/// The process-wide logger and its controls.
 pub struct LogControl {
-    /// The latest lines.
+    /// The most recent lines.
     pub(super) ring: Arc<LogRing>,
-    /// The lowest level that standard output shows.
+    /// The minimum level for standard output.
     level: AtomicU8,
     json: bool,
     output: Stream,
@@ -86,30 +85,30 @@ impl LogControl {
         }
     }
 
-    /// From now on, this thread calls [`handle_timeout`](Self::handle_timeout) when [`poll_timeout`](Self::poll_timeout) says, so
-    /// its lines can wait for a moment, unless they are warnings.
+    /// Registers the current thread as the one that calls [`handle_timeout`](Self::handle_timeout) at
+    /// [`poll_timeout`](Self::poll_timeout). That thread's lines can then be batched, except for warnings and errors.
     pub(super) fn attend(&self) {
         let _ = self.attendant.set(thread::current().id());
     }
 
-    /// When lines that wait are to be written.
+    /// When the batched lines are due to be written.
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         self.output.poll_timeout()
     }
 
-    /// Has lines written that have waited long enough.
+    /// Flushes the batched lines if they are due.
     pub(super) fn handle_timeout(&self, now: Instant) {
         self.output.handle_timeout(now);
     }
 
-    /// Changes the lowest level that standard output shows.
+    /// Sets the minimum level for standard output.
     pub fn set_level(&self, level: Level) {
         self.level.store(level as u8, Ordering::Relaxed);
         // Monitors may ask for debug lines at any time.
         ::log::set_max_level(level.max(Level::Debug).to_level_filter());
     }
 
-    /// Prints the agent's own text on standard output as it is. It keeps its place among the lines of the log.
+    /// Prints status text verbatim on standard output, in order with the log lines.
     pub fn say(&self, text: &str) {
         self.say_at(Level::Info, text);
     }
@@ -122,20 +121,20 @@ impl LogControl {
         });
     }
 
-    /// Prints why the agent does not start, after the warnings that were held back. Later lines of the log are not
-    /// printed.
+    /// Prints the buffered warnings, followed by the reason why startup failed. Later log lines are discarded.
     pub fn say_failure(&self, text: &str) {
         self.show_warnings();
         self.say_end(text);
     }
 
-    /// Prints the same without the warnings since [`show_warnings`](Self::show_warnings), because they say the same.
+    /// Like `say_failure`, but omits the warnings logged since [`show_warnings`](Self::show_warnings), which would repeat the
+    /// error.
     pub fn say_end(&self, text: &str) {
         lock(&self.writing).gate = Gate::Shut;
         self.say_at(Level::Error, text);
     }
 
-    /// Prints the warnings that are held back now.
+    /// Prints the buffered warnings and errors.
     pub fn show_warnings(&self) {
         if let Gate::Holding(held) = &mut lock(&self.writing).gate {
             let warnings = held.extract_if(.., |(level, _)| *level <= Level::Warn);
@@ -143,19 +142,17 @@ impl LogControl {
         }
     }
 
-    /// Prints the lines that were held back since [`install`], and prints all later ones at once. Repeating it is
-    /// harmless.
+    /// Prints the lines buffered since [`install`], and stops buffering. Idempotent.
     pub fn release(&self) {
         lock(&self.writing).release(&self.output);
     }
 
-    /// Waits until the reader has taken all lines, but not for long. For the end of the process.
+    /// Waits briefly for all lines to be written. Call this before the process exits.
     pub fn drain(&self) {
         self.output.drain(Instant::now() + LAST_LINES_TIMEOUT);
     }
 
-    /// Number of lines lost so far: those that could not be written to standard output, and those that
-    /// syslog did not accept. The ring has had them all the same.
+    /// The numbers of lines dropped by standard output and by syslog. The ring buffer received these lines regardless.
     pub fn dropped(&self) -> (u64, u64) {
         let syslog = &lock(&self.writing).syslog;
         (
@@ -165,27 +162,27 @@ impl LogControl {
     }
 }
 
-/// Standard error, after [`install`].
+/// Standard error, set by [`install`].
 static ERRORS: OnceLock<Stream> = OnceLock::new();
 
-/// Prints lines, with their newlines, on standard error, as Serf does.
+/// Prints newline-terminated lines on standard error, as Serf does.
 pub(super) fn say_error(lines: &str) {
     if let Some(stream) = ERRORS.get() {
         stream.push(lines);
     }
 }
 
-/// Installs the logger of the process.
+/// Installs the global logger.
 ///
 /// # Errors
-/// The process has a logger, or the system refuses standard output or syslog.
+/// A logger is already installed, or standard output or syslog cannot be opened.
 pub(super) fn install(config: &Config) -> Result<&'static LogControl, StartError> {
     let syslog = config.syslog.map(Syslog::connect).transpose()?;
     let new = LogControl::new(stdout(config.log_json)?, config.log_json, syslog);
     lock(&new.writing).gate = Gate::Holding(Vec::new());
     let control = INSTALLED.get_or_init(|| new);
     ::log::set_logger(control)?;
-    // Few agents ever need it, but the system may have to ask a disk about the stream.
+    // Standard error is rarely needed, but is opened now because inspecting it may block on a disk.
     if let Ok(stream) = Stream::open(io::stderr(), |_| String::new()) {
         let _ = ERRORS.set(stream);
     }
@@ -194,7 +191,7 @@ pub(super) fn install(config: &Config) -> Result<&'static LogControl, StartError
     Ok(control)
 }
 
-/// Makes a panic write the waiting lines before it is reported: they may explain it.
+/// Installs a panic hook that first flushes the pending lines, which may explain the panic.
 fn show_at_panic(control: &'static LogControl) {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -207,18 +204,18 @@ fn show_at_panic(control: &'static LogControl) {
     }));
 }
 
-/// The local time, for people. Where there is no time zone, it is not looked for again.
+/// The current local time, for display. The time zone lookup is cached, even if it finds none.
 pub(super) fn local_time() -> ZonedDateTime {
     static ZONE: OnceLock<TimeZone> = OnceLock::new();
     let zone = ZONE.get_or_init(|| time_zone(&std::env::var("TZ").unwrap_or_default()));
     Timestamp::now().to_zoned_datetime(zone.clone())
 }
 
-/// The time zone that the variable `TZ` names, such as `Europe/Berlin`, or else the system's. The library knows rules, files
-/// and the system's zone; to find a name, it would keep a list of all that there are.
+/// The time zone in the `TZ` variable, such as `Europe/Berlin`, or else the system's zone. The name is resolved here, because
+/// the library would keep an index of all zones in memory to do so.
 fn time_zone(named: &str) -> TimeZone {
     let name = named.trim_start_matches(':');
-    let mut files = ZONE_FOLDERS
+    let mut files = ZONE_DIRECTORIES
         .map(|folder| Path::new(folder).join(name))
         .into_iter();
     let zone = files.find_map(|path| TimeZone::tzif(name, &regular_file::read(&path).ok()?).ok());
@@ -232,8 +229,7 @@ fn stdout(json: bool) -> Result<Stream, StartError> {
     })
 }
 
-/// Prints on standard output why the agent does not start, or has to end, in the form of the log if there is one. Waits
-/// for the reader, but not for long.
+/// Prints a fatal error on standard output, through the logger if one is installed, and waits briefly for the write.
 pub fn say_last(text: &str) {
     if INSTALLED.get().is_none()
         && let Ok(output) = stdout(false)
@@ -252,13 +248,13 @@ impl ::log::Log for LogControl {
     }
 
     fn log(&self, record: &::log::Record<'_>) {
-        // Messages of other libraries are not for operators.
+        // Messages from dependencies are not meant for operators.
         if !record.target().starts_with("serfling") {
             return;
         }
         let level = record.level();
         let is_shown = level as u8 <= self.level.load(Ordering::Relaxed);
-        // If debug lines are shown, none is left out.
+        // Rate limiting does not apply to debug lines that are being printed.
         let whole = (is_shown && level > Level::Info).then(String::new);
         let Some(left_out) = whole.or_else(|| self.ring.admit(Instant::now(), record)) else {
             return;
@@ -287,7 +283,7 @@ impl ::log::Log for LogControl {
 }
 
 impl Writing {
-    /// Prints a line on standard output, now or later.
+    /// Prints, buffers or discards a line, depending on the gate.
     fn print(&mut self, level: Level, line: String, output: &Stream) {
         match &mut self.gate {
             Gate::Open => output.push(&line),
@@ -300,7 +296,7 @@ impl Writing {
         }
     }
 
-    /// Prints the lines that were held back.
+    /// Prints the buffered lines.
     fn release(&mut self, output: &Stream) {
         if let Gate::Holding(held) = &self.gate {
             held.iter().for_each(|(_, line)| output.push(line));
@@ -309,7 +305,7 @@ impl Writing {
     }
 }
 
-/// The line that gives the number of missing lines, in the log's own form.
+/// Formats the log line that reports dropped lines.
 fn notice(json: bool, count: u64) -> String {
     let text = format_args!("agent: Dropped {count} log lines: standard output was blocked");
     let now = local_time();
@@ -317,12 +313,12 @@ fn notice(json: bool, count: u64) -> String {
     printed(json, &now, Level::Warn, None, &line)
 }
 
-/// A line of the log, without a newline.
+/// Formats a log line, without a newline.
 fn line(now: &ZonedDateTime, level: Level, message: &fmt::Arguments<'_>) -> String {
     let (year, month, day) = (now.year(), now.month(), now.day());
     let (hour, minute, second) = (now.hour(), now.minute(), now.second());
     let mut line = String::with_capacity(160);
-    // `strftime` would take longer than all the rest, and each received message has a line, if only for monitors.
+    // Format by hand, because `strftime` would dominate the cost, and every received message is logged, if only for monitors.
     let _ = write!(
         line,
         "{year}/{month:02}/{day:02} {hour:02}:{minute:02}:{second:02} [{}] {message}",
@@ -338,12 +334,12 @@ fn line(now: &ZonedDateTime, level: Level, message: &fmt::Arguments<'_>) -> Stri
     line
 }
 
-/// A line of the log without time and level.
+/// Strips the time and level from a log line.
 fn message_of(line: &str) -> &str {
     line.split_once("] ").map_or(line, |(_, message)| message)
 }
 
-/// A line of the log for standard output, with its newline.
+/// Formats a log line for standard output, including the newline.
 fn printed(
     json: bool,
     now: &ZonedDateTime,
@@ -361,7 +357,7 @@ fn printed(
     format!("{object}\n")
 }
 
-/// The agent's own lines as JSON objects, with newlines; empty lines are left out.
+/// Formats status text as newline-terminated JSON objects, skipping empty lines.
 fn own_as_json(now: &ZonedDateTime, level: Level, text: &str) -> String {
     let words = text.lines().map(str::trim);
     let words = words.map(|line| line.strip_prefix("==> ").unwrap_or(line));

@@ -1,14 +1,13 @@
-//! The agent's metrics under Serf's names, as collectors get them every second, and as SIGUSR1 prints them.
+//! Metrics under Serf's names, sent to collectors every second and printed on SIGUSR1.
 //!
-//! Both collectors read the same lines, statsd over UDP and statsite over TCP: counters as differences to the last
-//! report, gauges as they are. Each collector has a thread, as looking up its name, connecting and writing may take long. It
-//! misses the reports that come meanwhile.
+//! statsd (UDP) and statsite (TCP) use the same line format: counters are deltas since the last report, and gauges are absolute.
+//! Each collector has its own thread, because name resolution, connecting and writing can block. Reports are dropped while that
+//! thread is busy.
 //!
-//! Serf prints one block for each of the last intervals of ten seconds. This prints one block of totals since
-//! the start: `[G]` gauges, `[C]` counters and `[S]` samples in the same form, and below them the sections of `stats`
-//! as `info` prints them.
+//! On SIGUSR1, Serf prints one block per recent ten-second interval. This agent prints a single block of totals since startup:
+//! `[G]` gauges, `[C]` counters and `[S]` samples in Serf's format, followed by the sections of `stats` as `info` prints them.
 //!
-//! Source of names and form: the output of a running reference agent (go-metrics, service `serf-agent`).
+//! Source of the names and the format: the output of a running Serf agent (go-metrics, service `serf-agent`).
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -33,7 +32,7 @@ use crate::serf::Serf;
 use crate::util::address::AddrParts;
 use crate::util::keepalive;
 
-/// All names begin with this.
+/// The prefix of all metric names.
 const SERVICE: &str = "serf-agent";
 /// Time between reports.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -41,10 +40,10 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const NAMES_MAX: usize = 256;
 /// Largest datagram, in bytes, so that it fits an Ethernet frame.
 const DATAGRAM_BYTES_MAX: usize = 1400;
-/// Time limit for connecting to a collector and for its taking a report, and time between attempts.
+/// Timeout for connecting and writing to a collector, and the delay between attempts.
 const COLLECTOR_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time between warnings that it can't be reached.
-const TOLD_INTERVAL: Duration = Duration::from_secs(60 * 60);
+/// Minimum interval between warnings about an unreachable collector.
+const UNREACHABLE_WARNING_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
 /// All counters.
 fn totals(rpc: &RpcFigures, serf: &Serf) -> [(&'static str, u64); 16] {
@@ -87,7 +86,7 @@ pub(super) fn block(node: &Node<Serf>) -> String {
     let stamp = now.strftime("[%Y-%m-%d %H:%M:%S +0000 UTC]").to_string();
     let gossip = serf.gossip();
     let mut text = String::new();
-    // Writing to a string can't fail.
+    // Writing to a `String` cannot fail.
     for (name, value) in gauges(gossip) {
         let _ = writeln!(text, "{stamp}[G] '{SERVICE}.{name}': {value}.000");
     }
@@ -117,12 +116,11 @@ pub(super) fn block(node: &Node<Serf>) -> String {
     text
 }
 
-/// When the process started, in seconds since 1970. Machines without a clock of their own begin in 1970 and get the time
-/// later.
+/// Tracks the process start time as a Unix timestamp. Hosts without a real-time clock boot in 1970 and learn the time later.
 struct Start {
-    /// The time of the machine then.
+    /// The host's uptime when the process started.
     machine: Duration,
-    /// The last result.
+    /// The last reported start time.
     told: Cell<i64>,
 }
 
@@ -134,7 +132,7 @@ impl Start {
         }
     }
 
-    /// The start by the clock as it is now. Corrections of the clock by up to ten seconds do not change it.
+    /// The start time according to the current wall clock. Clock adjustments of up to ten seconds are ignored.
     fn seconds(&self, now: i64, machine: Duration) -> u64 {
         let age = machine.saturating_sub(self.machine).as_secs();
         let start = now.saturating_sub_unsigned(age);
@@ -168,7 +166,7 @@ impl ProcessSample {
     }
 }
 
-/// The metrics of the process. `start_time` is in seconds since 1970; `cpu_millis` is the processor time so far.
+/// The process metrics. `start_time` is a Unix timestamp in seconds, and `cpu_millis` is the CPU time used so far.
 pub(super) fn process(log: &'static LogControl, config: &Config) -> ProcessFigures {
     let domain = config.dns_domain.trim_end_matches('.').to_ascii_lowercase();
     let domain = config.dns_addr.as_ref().map(|_| domain);
@@ -207,7 +205,7 @@ fn micros_to_millis(micros: u64) -> String {
 /// Reports metrics to collectors.
 pub(super) struct Reporter {
     host: String,
-    /// Where the threads of the collectors get reports.
+    /// The channels to the collector threads.
     collectors: Vec<SyncSender<Arc<[String]>>>,
     /// Counts since the last report, by name.
     counts: BTreeMap<String, u64>,
@@ -218,7 +216,7 @@ pub(super) struct Reporter {
 }
 
 impl Reporter {
-    /// Reports to these collectors, as soon as they can be reached.
+    /// Spawns a thread for each collector.
     pub(super) fn new(now: Instant, collectors: &[(Protocol, AddrParts)]) -> io::Result<Self> {
         let start = |(protocol, address): &(Protocol, AddrParts)| {
             let (sender, reports) = sync_channel(1);
@@ -243,7 +241,7 @@ impl Reporter {
             Event::Query(event) => ("serf.queries", &event.name),
         };
         if self.counts.len() < NAMES_MAX {
-            // These characters have a meaning in the protocol.
+            // These characters are delimiters in the statsd protocol.
             let name = name.replace([':', ' ', '|', '@', '\n'], "_");
             *self.counts.entry(format!("{what}.{name}")).or_default() += 1;
         }
@@ -254,7 +252,7 @@ impl Reporter {
         self.due = now + INTERVAL;
         let lines = self.lines(&totals(rpc, serf), &gauges(serf.gossip()));
         for collector in &self.collectors {
-            // It is busy with an earlier report.
+            // Drop the report if the thread is still busy with an earlier report.
             let _ = collector.try_send(Arc::clone(&lines));
         }
     }
@@ -279,7 +277,7 @@ impl Reporter {
     }
 }
 
-/// Delivers reports to a collector, until there are no more. Failures that last are told once an hour.
+/// Delivers reports to a collector until the channel is closed. Persistent failures are logged once an hour.
 fn deliver(protocol: Protocol, address: &AddrParts, reports: &Receiver<Arc<[String]>>) {
     let (mut socket, mut told) = (None, None::<Instant>);
     while let Ok(lines) = reports.recv() {
@@ -287,7 +285,7 @@ fn deliver(protocol: Protocol, address: &AddrParts, reports: &Receiver<Arc<[Stri
         match connected.and_then(|socket| send(socket, &lines)) {
             Ok(open) => socket = Some(open),
             Err(error) => {
-                if told.is_none_or(|at| at.elapsed() >= TOLD_INTERVAL) {
+                if told.is_none_or(|at| at.elapsed() >= UNREACHABLE_WARNING_INTERVAL) {
                     told = Some(Instant::now());
                     let key = protocol.key();
                     warn!(
@@ -306,7 +304,7 @@ enum Connection {
     Statsite(TcpStream),
 }
 
-/// Looks up the address, which may have changed, and connects.
+/// Resolves the address, which may have changed, and connects.
 fn connect(protocol: Protocol, address: &AddrParts) -> io::Result<Connection> {
     if protocol == Protocol::Statsite {
         let stream = keepalive::connect(address, COLLECTOR_TIMEOUT)?;
@@ -324,7 +322,7 @@ fn connect(protocol: Protocol, address: &AddrParts) -> io::Result<Connection> {
     Ok(Connection::Statsd(socket))
 }
 
-/// Sends lines. A partly written line would garble the next one, so a socket that fails is closed.
+/// Sends lines. The socket is closed on failure, because a partial write would corrupt the next line.
 fn send(mut connection: Connection, lines: &[String]) -> io::Result<Connection> {
     let mut write = |text: &str| match &mut connection {
         Connection::Statsd(socket) => socket.send(text.as_bytes()).map(drop),
@@ -354,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_set_later_tells_when_the_process_started() {
+    fn start_time_is_corrected_when_clock_is_set() {
         let machine = Duration::from_secs;
         let start = Start {
             machine: machine(7),
@@ -364,7 +362,7 @@ mod tests {
         for (now, up, expected) in [
             (3, 7, 3),
             (13, 17, 3),
-            // The time comes from the network, and is corrected.
+            // The clock is set from the network, and then adjusted.
             (NOW, 27, NOW as u64 - 20),
             (NOW + 95, 127, NOW as u64 - 20),
             (NOW + 1000, 1027, NOW as u64 - 20),
@@ -403,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn datagrams_are_small_and_lines_whole() {
+    fn statsd_datagrams_are_split_at_line_boundaries() {
         let listener = UdpSocket::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let address = AddrParts::parse(&address, 0).unwrap();

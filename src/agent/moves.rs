@@ -1,10 +1,10 @@
-//! Keeps a node reachable while the addresses of its machine change.
+//! Keeps a node reachable when the host's addresses change.
 //!
-//! [`Moves`] notices changes, and passes on what follows from them: the address that the node announces, by the
-//! [rule](Announced::next) or from the name in `-advertise`; the sockets of gossip, which move with `-iface`; and the sockets
-//! and records of multicast DNS. Addresses that the user has written down stay.
+//! [`AddressWatcher`] watches for changes and updates everything that depends on them: the advertised address, chosen by the [selection
+//! rule](AdvertiseHistory::next) or resolved from the host name in `-advertise`; the gossip sockets, if `-iface` is set; and the mDNS
+//! sockets and records. Explicitly configured IP addresses never change.
 //!
-//! The system tells about changes on Linux. Elsewhere the addresses are looked at now and then.
+//! Linux sends change notifications. On other systems, the addresses are polled.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use log::{info, warn};
 
-use super::addresses::{Announced, Machine, Scope};
+use super::addresses::{AdvertiseHistory, HostAddresses, Scope};
 use super::config::Config;
 use super::program::Program;
 use crate::cluster::Cluster;
@@ -22,13 +22,13 @@ use crate::reactor::GossipPort;
 use crate::reactor::helpers::Resolver;
 use crate::serf::Serf;
 
-/// Several addresses and routes change together: look at them when nothing has changed for this long.
+/// The debounce period, because addresses and routes usually change together.
 const SETTLED: Duration = Duration::from_secs(1);
-/// Longest time until the addresses are looked at, if they keep changing.
+/// Maximum debounce delay while changes keep arriving.
 const SETTLED_MAX: Duration = Duration::from_secs(5);
-/// Time between looks where the system does not tell about changes, and after a failure.
+/// The polling interval on systems without change notifications, and the retry delay after a failure.
 const LOOK_INTERVAL: Duration = Duration::from_secs(30);
-/// Time between look-ups of the name in `-advertise`: the usual lifetime of dynamic DNS records.
+/// Interval between lookups of the host name in `-advertise`, which matches the typical TTL of dynamic DNS records.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The host name in `-advertise`.
@@ -38,27 +38,27 @@ struct Name {
     look_up_at: Instant,
 }
 
-/// What follows the machine's addresses.
+/// Tracks the host's addresses.
 #[derive(Default)]
-pub(super) struct Moves {
-    /// The address of the machine that the node uses; `None` if it is written down.
-    own: Option<Announced>,
-    /// Whether gossip is bound to that address, and has to move with it.
+pub(super) struct AddressWatcher {
+    /// The automatically chosen host address; `None` if the address is configured explicitly.
+    own: Option<AdvertiseHistory>,
+    /// Whether gossip is bound to that address, and must be rebound when it changes.
     is_bound: bool,
-    /// Whether the node announces that address. Otherwise another one is configured.
+    /// Whether the node advertises that address rather than a configured address.
     is_announced: bool,
     name: Option<Name>,
-    /// Where gossip is bound.
+    /// The gossip bind address.
     bind: Option<SocketAddr>,
-    /// Whether the system tells about changes.
+    /// Whether the system sends change notifications.
     is_told: bool,
-    /// The first change since the last look.
+    /// Time of the first change since the last check.
     changed_at: Option<Instant>,
     look_at: Option<Instant>,
 }
 
-impl Moves {
-    /// Begins to follow the machine's addresses, if anything depends on them. Gossip is bound to `bind`.
+impl AddressWatcher {
+    /// Starts watching the host's addresses if anything depends on them. `bind` is the gossip bind address.
     pub(super) fn new(config: &Config, bind: SocketAddr, server: &mut Server<Serf>) -> Self {
         let advertise = config.advertise.as_ref();
         let is_bound = config.interface.is_some() && config.bind.is_wildcard();
@@ -72,15 +72,17 @@ impl Moves {
         }
         let now = Instant::now();
         let is_told = server.watch_addresses().is_ok();
-        let machine = Machine::look().ok().filter(|_| is_bound || is_announced);
+        let machine = HostAddresses::look()
+            .ok()
+            .filter(|_| is_bound || is_announced);
         let own = machine.map(|machine| match &config.interface {
             Some(name) if is_bound => {
                 let scope = Scope::Interface(name.clone());
-                Announced::new(scope, bind.ip(), &machine)
+                AdvertiseHistory::new(scope, bind.ip(), &machine)
             }
             _ => {
                 let ip = server.node().cluster().local().addr;
-                Announced::new(Scope::Private, ip, &machine)
+                AdvertiseHistory::new(Scope::Private, ip, &machine)
             }
         });
         Self {
@@ -100,26 +102,26 @@ impl Moves {
         }
     }
 
-    /// The machine's addresses have changed.
+    /// Handles an address change notification.
     pub(super) fn handle_changed(&mut self, now: Instant) {
         let first = *self.changed_at.get_or_insert(now);
         self.look_at = Some((now + SETTLED).min(first + SETTLED_MAX));
     }
 
-    /// When to call [`handle_turn`](Self::handle_turn), besides after each turn of the loop.
+    /// When to call [`handle_turn`](Self::handle_turn) at the latest. It is also called after every event loop iteration.
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         let look_up_at = self.name.as_ref().map(|name| name.look_up_at);
         self.look_at.into_iter().chain(look_up_at).min()
     }
 
-    /// Looks at the machine's addresses and the name if it is time, and carries out what follows.
+    /// Checks the host's addresses and the advertised host name when due, and applies any change.
     pub(super) fn handle_turn(
         &mut self,
         now: Instant,
         server: &mut Server<Serf>,
         #[cfg_attr(
             not(feature = "mdns"),
-            expect(unused_variables, reason = "only multicast DNS moves with it")
+            expect(unused_variables, reason = "only used for multicast DNS")
         )]
         program: &mut Program,
     ) {
@@ -137,7 +139,7 @@ impl Moves {
             {
                 warn!("agent.mdns: Failed to reopen the multicast sockets: {error}");
             }
-            // A new address often comes with a new record.
+            // An address change is often accompanied by a DNS update.
             if let Some(name) = &mut self.name {
                 name.look_up_at = now;
             }
@@ -155,7 +157,7 @@ impl Moves {
         let Some(own) = &self.own else {
             return Ok(());
         };
-        let next = own.next(&Machine::look()?);
+        let next = own.next(&HostAddresses::look()?);
         let ip = next.ip();
         if ip != own.ip() {
             if let Some(bind) = self.bind.as_mut().filter(|_| self.is_bound) {
@@ -174,7 +176,8 @@ impl Moves {
 }
 
 impl Name {
-    /// Looks up the name if it is time. Returns its address when a look-up has ended, unless the node announces one of them.
+    /// Resolves the host name when due. Returns a new address if a lookup has completed and its result does not include the
+    /// advertised address.
     fn resolve(&mut self, now: Instant, server: &Server<Serf>) -> Option<IpAddr> {
         if self.look_up_at <= now {
             self.look_up_at = now + RESOLVE_INTERVAL;
@@ -182,19 +185,19 @@ impl Name {
                 self.resolver.look_up(0, self.host.clone());
             }
         }
-        // Without an answer the address stays.
+        // Keep the current address if the lookup fails.
         let (_, found) = self.resolver.poll()?;
         let found = found.ok()?;
         let announced = server.node().cluster().local().addr;
         if found.contains(&announced) {
             return None;
         }
-        // As at the start.
+        // Prefer IPv4, as at startup.
         found.into_iter().min_by_key(|ip| !ip.is_ipv4())
     }
 }
 
-/// Has the node announce another address.
+/// Changes the node's advertised address.
 fn announce(now: Instant, server: &mut Server<Serf>, ip: IpAddr) {
     server.node_mut().with_cluster(now, |serf| {
         let NodeInfo { addr, port, .. } = **serf.local();

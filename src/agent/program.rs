@@ -1,8 +1,8 @@
-//! The agent's program around its node, without I/O: how it reacts to events, timers and signals.
+//! The agent's sans-I/O application logic: how the agent reacts to events, timers and signals.
 //!
-//! [`Program`] owns the event handlers, the joins of the start, discovery and the metrics for collectors. Its owner passes
-//! it the node's events and carries out its commands: the daemon with real processes, the simulator with made-up ones.
-//! Nothing here blocks.
+//! [`Program`] owns the event handlers, the startup joins, discovery and metrics reporting. Its owner passes in the node's
+//! events and executes the resulting commands: the daemon with real processes, and the simulator with simulated processes.
+//! Nothing in this module blocks.
 
 use std::collections::VecDeque;
 #[cfg(feature = "mdns")]
@@ -32,18 +32,18 @@ use crate::util::log_ring::{Level, name_of};
 
 /// How long a graceful leave may take after a signal (Serf's `gracefulTimeout`), and how long queued handlers may run at shutdown.
 const GRACEFUL_TIMEOUT: Duration = Duration::from_secs(3);
-/// The keys that a reload applies.
+/// The options that a reload applies.
 const RELOADED: [&str; 4] = ["log_level", "event_handlers", "tags", "role"];
-/// Environment variables that handlers do not inherit: they are for this process alone.
+/// Environment variables that are private to the agent, and that handlers do not inherit.
 const HIDDEN: &[&str] = &[RPC_AUTH_VARIABLE, NOTIFY_VARIABLE];
 
-/// How the agent ended.
+/// How the agent exited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Exit {
-    /// It left the cluster.
+    /// The agent left the cluster.
     #[default]
     Graceful,
-    /// It ended without leaving: it was told to, or could not continue.
+    /// The agent exited without leaving, on request or because it could not continue.
     Abrupt,
 }
 
@@ -52,38 +52,38 @@ pub enum Exit {
 pub enum Command {
     /// Start a child process.
     StartChild(ChildSpec),
-    /// Send a signal to a child and all processes that it started: the child's number, and the signal's.
+    /// Send a signal to a child and its descendants. Holds the child's ID and the signal number.
     SignalChild(u64, i32),
     /// Send a packet for multicast DNS.
     #[cfg(feature = "mdns")]
     SendMulticast(crate::mdns::Transmit),
-    /// Load the configuration again, whose files may be on a slow disk, and pass it to
+    /// Reload the configuration, which may block on a slow disk, and pass the result to
     /// [`handle_loaded`](Program::handle_loaded).
     Load,
-    /// End the loop.
+    /// Stop the event loop.
     Stop,
 }
 
-/// The agent's program around its node.
+/// The agent's application logic around its node.
 #[derive(Default)]
 pub struct Program {
     joining: Joining,
     handlers: Handlers,
     config: Config,
     log: Option<&'static LogControl>,
-    /// Number of reloads that have not ended: the one that loads files, and one after it.
+    /// Number of unfinished reloads: at most one in progress and one queued.
     reloads: u8,
     /// `None` without collectors.
     pub(super) reporter: Option<Reporter>,
     #[cfg(feature = "mdns")]
     discovery: Option<Discovery>,
-    /// A reload's change of tags that has not ended: the operation, and the tags that were configured before.
+    /// A reload's pending tag change: the operation, and the previously configured tags.
     retagging: Option<(OperationId, Tags)>,
     leaving_until: Option<Instant>,
     is_stopping: bool,
     /// During shutdown: the deadline for the handlers of queued events, until it has passed.
     draining_until: Option<Instant>,
-    /// How the agent ends.
+    /// How the agent will exit.
     pub(super) exit: Exit,
     commands: VecDeque<Command>,
 }
@@ -109,15 +109,14 @@ impl Program {
         self.joining.tell_started(log);
     }
 
-    /// Starts the discovery by multicast DNS.
+    /// Starts mDNS discovery.
     #[cfg(feature = "mdns")]
     pub(super) fn discover(&mut self, now: Instant, serf: &mut Serf, discovery: Discovery) {
         self.discovery = Some(discovery);
         self.advance_discovery(now, serf);
     }
 
-    /// Lets discovery go on after a change of this machine's addresses. Gossip is bound to `bind`. Returns the sockets to use
-    /// from now on.
+    /// Resumes discovery after the host's addresses have changed. `bind` is the gossip bind address. Returns the new sockets.
     #[cfg(feature = "mdns")]
     pub(super) fn move_discovery(
         &mut self,
@@ -144,7 +143,7 @@ impl Program {
         }
     }
 
-    /// Prints one of the agent's own lines.
+    /// Prints a status line.
     fn say(&self, text: &str) {
         if let Some(log) = &self.log {
             log.say(text);
@@ -179,8 +178,8 @@ impl Program {
         }
     }
 
-    /// Handles that the server has begun to stop. Events that are queued for handlers will not come again after a restart, so the
-    /// handlers get some time to run.
+    /// Starts draining the handler queue at shutdown. Queued events are not redelivered after a restart, so the handlers get a
+    /// grace period.
     pub(super) fn start_draining(&mut self, now: Instant) {
         if !std::mem::replace(&mut self.is_stopping, true) {
             self.draining_until = Some(now + GRACEFUL_TIMEOUT);
@@ -209,7 +208,7 @@ impl Program {
         self.commands.push_back(Command::Stop);
     }
 
-    /// Handles the end of [`Command::Load`].
+    /// Handles the result of [`Command::Load`].
     pub(super) fn handle_loaded(
         &mut self,
         now: Instant,
@@ -224,7 +223,7 @@ impl Program {
         self.show_configuration(node);
     }
 
-    /// Applies those changes of the configuration that a running agent can apply.
+    /// Applies the reloadable options of a new configuration.
     fn reload(&mut self, now: Instant, loaded: Result<Config, StartError>, serf: &mut Serf) {
         let mut config = match loaded {
             Ok(config) => config,
@@ -262,12 +261,12 @@ impl Program {
         config.handler_stdout_only = self.config.handler_stdout_only;
         let before = std::mem::replace(&mut self.config, config).tags;
         if let Some(tags) = tags {
-            // This replaces a change of tags that has not ended.
+            // This supersedes any pending tag change.
             self.retagging = Some((serf.start(now, Operation::SetTags(tags)), before));
         }
     }
 
-    /// Handles the end of an operation, which may be a reload's change of tags.
+    /// Handles a completed operation if it is a reload's tag change.
     fn finish_reload(&mut self, operation_id: OperationId, outcome: &Outcome) {
         let Some((_, before)) = self.retagging.take_if(|(id, _)| *id == operation_id) else {
             return;
@@ -282,8 +281,8 @@ impl Program {
         warn!("agent: Failed to reload tags; keeping the old ones: {error}");
     }
 
-    /// Updates the part of `stats` that depends on the configuration. HTTP clients see all of it, if HTTP is served. Events of
-    /// the cluster are needed from now on if there are handlers or collectors.
+    /// Updates the configuration-dependent part of `stats`, including the full configuration if HTTP is enabled. Subscribes to
+    /// cluster events if there are handlers or collectors.
     fn show_configuration(&self, node: &mut Node<Serf>) {
         let handlers = &self.config.event_handlers;
         if !handlers.is_empty() || !self.config.collectors.is_empty() {
@@ -301,7 +300,7 @@ impl Program {
         });
     }
 
-    /// Handles an event of the node.
+    /// Handles an event from the node.
     pub fn handle_event(&mut self, now: Instant, event: NodeEvent, node: &mut Node<Serf>) {
         if let NodeEvent::Event(received @ Event::Query(query)) = &event {
             if self.handlers.matches(received) {
@@ -412,7 +411,7 @@ impl Program {
         .min()
     }
 
-    /// The next command. Poll this after every other call. Answers to queries go to the node at once.
+    /// Returns the next command. Poll this after every other call. Query responses are passed directly to the node.
     pub fn poll_command(&mut self, now: Instant, node: &mut Node<Serf>) -> Option<Command> {
         while let Some(command) = self.handlers.poll_command() {
             match command {

@@ -21,10 +21,10 @@ use crate::serf::SerfConfig;
 use crate::serf::coalesce::Coalescer;
 use crate::util::address::AddrParts;
 
-/// Opens the port of a node. Returns it with the node's configuration, and whether gossip is encrypted.
+/// Binds the gossip port. Returns the port, the node's configuration, and whether gossip is encrypted.
 ///
-/// On Debian, `/etc/hosts` gives the machine's own name a loopback address, at which every other node would contact itself.
-/// Such a name in `advertise` is replaced by a wildcard, as it means this machine.
+/// On Debian, `/etc/hosts` maps the host's own name to a loopback address, at which every other node would contact itself. Such
+/// a name in `advertise` refers to this host, so it is replaced by the bind address.
 pub(super) fn open(config: &mut Config) -> Result<(GossipPort, SerfConfig, bool), StartError> {
     let mut warnings = Vec::new();
     let keyring = keys::keyring(config, &mut warnings)?;
@@ -69,7 +69,7 @@ pub(super) fn bind(addr: SocketAddr) -> Result<GossipPort, StartError> {
     })
 }
 
-/// The configuration of a node that gossips at `local`, without the files of snapshot and keyring.
+/// Builds the configuration of a node that is bound to `local`, excluding the snapshot and keyring paths.
 pub(super) fn serf_config(
     config: &Config,
     keyring: Option<Keyring>,
@@ -105,7 +105,7 @@ pub(super) fn serf_config(
     serf.received_queries_max = config.received_queries_max;
     serf.event_history_bytes_max = config.event_history_bytes;
     serf.gossip.unverified.count = config.unverified_nodes_max;
-    // Such a node takes about 1 KiB.
+    // An unverified node takes about 1 KiB.
     serf.gossip.unverified.bytes = 1024 * config.unverified_nodes_max;
     serf.query_response_bytes_max = config.query_response_size_limit;
     serf.reconnect_timeout = config.reconnect_timeout;
@@ -117,7 +117,7 @@ pub(super) fn serf_config(
     Ok(serf)
 }
 
-/// The address that a node at `local` announces.
+/// The address that a node bound to `local` advertises.
 pub(super) fn advertised(config: &Config, local: SocketAddr) -> Result<SocketAddr, StartError> {
     let advertise = match &config.advertise {
         Some(advertise) => resolve("advertise", advertise)?,
@@ -130,7 +130,7 @@ pub(super) fn advertised(config: &Config, local: SocketAddr) -> Result<SocketAdd
     Ok(SocketAddr::new(announced(advertise.ip())?, port))
 }
 
-/// The address to announce for a bound address. For a wildcard it is one that other nodes can probably reach.
+/// The IP address to advertise for a bind address. For a wildcard, chooses an address that other nodes can probably reach.
 fn announced(bind: IpAddr) -> Result<IpAddr, StartError> {
     if bind.to_canonical().is_unspecified() {
         choose()
@@ -139,7 +139,7 @@ fn announced(bind: IpAddr) -> Result<IpAddr, StartError> {
     }
 }
 
-/// Looks up an address of this machine. This blocks, which is harmless during the start.
+/// Resolves a configured address. This blocks, which is acceptable during startup.
 fn resolve(what: &'static str, address: &AddrParts) -> Result<SocketAddr, StartError> {
     address.resolve().map_err(|error| {
         let name = &address.host;

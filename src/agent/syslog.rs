@@ -1,9 +1,9 @@
 //! Sends log lines to syslog.
 //!
-//! Each line is a datagram in the old form (RFC 3164), as in Serf (`cmd/serf/command/agent/syslog.go`). The
-//! socket never blocks: a line that syslog does not accept at once is lost there, but stays in the ring. The next
-//! accepted line is preceded by one that gives the number of lost lines. After a failure the socket connects again, as the
-//! daemon may have been replaced.
+//! Each line is a datagram in the BSD syslog format (RFC 3164), as in Serf (`cmd/serf/command/agent/syslog.go`). The socket is
+//! non-blocking: a line that syslog does not accept immediately is dropped, but remains in the ring buffer. A notice with the
+//! number of dropped lines precedes the next accepted line. The socket reconnects after a failure, because the daemon may have
+//! restarted.
 
 use std::io;
 use std::os::unix::net::UnixDatagram;
@@ -14,7 +14,7 @@ use jiff::ZonedDateTime;
 use super::StartError;
 use crate::util::log_ring::Level;
 
-/// The sockets of syslog on different systems.
+/// The paths of the syslog socket on different systems.
 const PATHS: [&str; 3] = ["/dev/log", "/var/run/syslog", "/var/run/log"];
 /// The tag of all lines.
 const TAG: &str = "serf";
@@ -26,7 +26,7 @@ const FACILITIES: [&str; 24] = [
     "LOCAL5", "LOCAL6", "LOCAL7",
 ];
 
-/// The part of the system from which lines come.
+/// A syslog facility.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Facility(u8);
 
@@ -38,10 +38,10 @@ impl Default for Facility {
 }
 
 impl Facility {
-    /// Reads the name of a facility, in any case.
+    /// Parses a facility name, ignoring case.
     ///
     /// # Errors
-    /// There is none of that name.
+    /// The name is unknown.
     pub fn parse(name: &str) -> Result<Self, UnknownFacility> {
         FACILITIES
             .iter()
@@ -57,7 +57,7 @@ impl Facility {
 #[error("'{0}' is not a syslog facility: expected LOCAL0 to LOCAL7, DAEMON, USER, ...")]
 pub struct UnknownFacility(String);
 
-/// A connection to syslog, which may be away for a while.
+/// A connection to syslog that survives restarts of the daemon.
 #[derive(Debug)]
 pub(super) struct Syslog {
     paths: Vec<PathBuf>,
@@ -101,7 +101,7 @@ impl Syslog {
         }
     }
 
-    /// Sends a datagram, over a new connection if the old one fails. Returns whether syslog took it.
+    /// Sends a datagram, reconnecting once on failure. Returns whether syslog accepted the datagram.
     fn deliver(&mut self, now: &ZonedDateTime, level: Level, text: &str) -> bool {
         // Serf's severities (`levelPriority`): 3 for errors, up to 7 for traces.
         let severity = level as u8 + 2;
@@ -111,7 +111,7 @@ impl Syslog {
         let datagram = format!("<{priority}>{stamp} {TAG}[{process}]: {text}");
         match self.socket.send(datagram.as_bytes()) {
             Ok(_) => true,
-            // The daemon listens, but its buffer is full.
+            // The daemon is listening, but its buffer is full.
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => false,
             Err(_) => open(&self.paths).is_ok_and(|socket| {
                 self.socket = socket;
@@ -198,20 +198,20 @@ mod tests {
     }
 
     #[test]
-    fn a_daemon_that_comes_back_gets_lines_again() {
+    fn syslog_reconnects_after_daemon_restart() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("log");
         assert!(connect(&path).is_err());
         let listener = UnixDatagram::bind(&path).unwrap();
         let mut syslog = connect(&path).unwrap();
-        // Another daemon takes its place at once.
+        // The daemon restarts immediately.
         drop(listener);
         std::fs::remove_file(&path).unwrap();
         let listener = UnixDatagram::bind(&path).unwrap();
         syslog.send(&now(), Level::Info, "to the second");
         assert_eq!(message(&listener), "to the second");
         assert_eq!(syslog.dropped, 0);
-        // The daemon is away for a while.
+        // The daemon is down for a while.
         drop(listener);
         syslog.send(&now(), Level::Info, "lost");
         std::fs::remove_file(&path).unwrap();

@@ -1,7 +1,7 @@
-//! Tells the service manager when the agent is ready and when it ends.
+//! Notifies the service manager when the agent is ready and when it is stopping.
 //!
-//! This is systemd's `sd_notify` protocol: lines like `READY=1`, a datagram each, to the socket that `NOTIFY_SOCKET` names.
-//! Without that variable nothing happens.
+//! Implements systemd's `sd_notify` protocol: each line, such as `READY=1`, is sent as a datagram to the socket in
+//! `NOTIFY_SOCKET`. If that variable is not set, nothing is sent.
 
 use std::ffi::OsStr;
 use std::io;
@@ -16,7 +16,7 @@ use log::warn;
 pub(super) const NOTIFY_VARIABLE: &str = "NOTIFY_SOCKET";
 
 /// Sends a line to the service manager, if there is one.
-pub(super) fn tell_manager(line: &str) {
+pub(super) fn notify_service_manager(line: &str) {
     if let Some(socket) = std::env::var_os(NOTIFY_VARIABLE)
         && let Err(error) = notify(&socket, line)
     {
@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_kinds_of_sockets_are_told() {
+    fn notify_supports_path_and_abstract_sockets() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("notify");
         let by_path = UnixDatagram::bind(&path).unwrap();

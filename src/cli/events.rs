@@ -11,7 +11,9 @@ use std::time::Duration;
 use super::arguments::Arguments;
 use super::output::{Format, is_read, print, print_after, print_error, some_names, to_json};
 use super::printable::{line, quoted};
-use super::rpc::{Answers, LOOK_UP, ask, call_failed, connect, name_and_payload, watch_interrupt};
+use super::rpc::{
+    LOOK_UP, QueryReplies, ask, call_failed, connect, name_and_payload, watch_interrupt,
+};
 use super::texts::with_hint;
 use super::{CliError, Result, fail, outcomes, printable};
 use crate::client::{Client, ClientError, QueryReply, StreamEvent, Subscription};
@@ -98,7 +100,7 @@ fn asks_nobody(client: &mut Client, request: &QueryRequest) -> Result<bool> {
 }
 
 /// Fails if only members were asked that do not exist. For people it also says that none was reached.
-fn check_reached(request: &QueryRequest, answers: &Answers, asked_nobody: bool) -> Result {
+fn check_reached(request: &QueryRequest, answers: &QueryReplies, asked_nobody: bool) -> Result {
     if !answers.acks.is_empty() || !answers.responses.is_empty() {
         return Ok(());
     }

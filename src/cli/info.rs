@@ -59,7 +59,7 @@ fn coordinate(client: &mut Client, node: &str) -> Result<Coordinate> {
 
 #[cfg(feature = "dns")]
 pub(super) fn resolve(arguments: &Arguments) -> Result {
-    use crate::dns::name::{self, Asked, Place};
+    use crate::dns::name::{self, Place, QueryName};
     use crate::model::{Member, MemberStatus};
     let [name] = &arguments.text_words()[..] else {
         return wrong("One name must be specified");
@@ -76,7 +76,7 @@ pub(super) fn resolve(arguments: &Arguments) -> Result {
     };
     let name = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
     let local = stat("agent", "name").map_or("", |local| local);
-    let Some(asked) = Asked::parse(&name, domain, local) else {
+    let Some(asked) = QueryName::parse(&name, domain, local) else {
         let text = format!(
             "The agent's DNS server only serves names that end in .{}",
             line(domain)
@@ -93,7 +93,7 @@ pub(super) fn resolve(arguments: &Arguments) -> Result {
     let found: Vec<&Member> = found.collect();
     let is_ambiguous = found.len() > 1 && matches!(asked.place, Place::Node(_));
     let host = if is_ambiguous {
-        name::of_digits
+        name::hex_node_name
     } else {
         name::of_node
     };

@@ -6,7 +6,7 @@
 use std::ops::ControlFlow;
 
 use super::output::{Format, Progress, print, some_names, to_json};
-use super::rpc::{Answers, ask, call_failed};
+use super::rpc::{QueryReplies, ask, call_failed};
 use super::{CliError, Result, fail, printable};
 use crate::client::{Client, QueryReply};
 use crate::model::{OutcomeStatus, QueryOutcome, QueryRequest};
@@ -72,7 +72,7 @@ fn check_agent(client: &mut Client) -> Result {
 }
 
 /// Succeeds only if every target is known to have succeeded.
-fn verdict(answers: &Answers) -> Result {
+fn verdict(answers: &QueryReplies) -> Result {
     if answers.targets.is_empty() {
         return fail("Error: the query was sent, but the agent did not report its targets");
     }
@@ -116,7 +116,7 @@ fn row(node: &str, outcome: &QueryOutcome, name_width: usize) -> String {
 }
 
 /// A line such as `Total: 3 nodes, 2 ok, 1 failed`.
-fn summary(answers: &Answers) -> String {
+fn summary(answers: &QueryReplies) -> String {
     let total = answers.outcomes.len();
     let mut parts = vec![format!("{total} node{}", if total == 1 { "" } else { "s" })];
     for status in OutcomeStatus::ALL {
@@ -144,7 +144,7 @@ mod tests {
 
     #[test]
     fn target_without_an_outcome_is_an_error() {
-        let mut answers = Answers::default();
+        let mut answers = QueryReplies::default();
         assert!(matches!(verdict(&answers), Err(CliError::Failed(_))));
         answers.targets = vec!["n1".into(), "n2".into()];
         answers.outcomes.insert("n1".into(), QueryOutcome::ok());

@@ -122,7 +122,7 @@ pub(super) fn watch_signals(signals: &[i32]) -> Result<Arc<AtomicBool>> {
 
 /// The answers to a query. They are bounded, so that an agent can't fill the memory.
 #[derive(Debug, Default)]
-pub(super) struct Answers {
+pub(super) struct QueryReplies {
     /// Nodes that have received the query, and how many times they said so.
     pub(super) acks: BTreeMap<String, usize>,
     /// Nodes that have answered, with their answers.
@@ -135,7 +135,7 @@ pub(super) struct Answers {
     bytes: usize,
 }
 
-impl Answers {
+impl QueryReplies {
     /// The acks and responses in Serf's JSON format.
     pub(super) fn to_json(&self) -> serde_json::Value {
         let responses = self.responses.iter();
@@ -181,11 +181,11 @@ impl Answers {
 pub(super) fn ask(
     client: &mut Client,
     request: &QueryRequest,
-    mut handle: impl FnMut(Option<&QueryReply>, &Answers) -> ControlFlow<()>,
-) -> Result<Answers> {
+    mut handle: impl FnMut(Option<&QueryReply>, &QueryReplies) -> ControlFlow<()>,
+) -> Result<QueryReplies> {
     let interrupted = watch_interrupt()?;
     let replies = client.query(request)?;
-    let (mut answers, mut reply) = (Answers::default(), None);
+    let (mut answers, mut reply) = (QueryReplies::default(), None);
     while !interrupted.load(Ordering::Relaxed) {
         reply.as_ref().map_or(Ok(()), |reply| answers.add(reply))?;
         if reply == Some(QueryReply::Done) || handle(reply.as_ref(), &answers).is_break() {

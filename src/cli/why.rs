@@ -22,7 +22,7 @@ use super::{CliError, Result, fail, wrong};
 use crate::agent::config::similar;
 use crate::client::{Client, ClientError, QueryReply};
 use crate::model::{Member, MemberStatus, QueryRequest};
-use crate::serf::why::{Account, PING_QUERY, question};
+use crate::serf::why::{NodeReport, PING_QUERY, question};
 use crate::util::printable::quoted;
 
 /// How long to wait for responses once all members have acknowledged the query.
@@ -71,9 +71,9 @@ fn explain_failed(client: &mut Client, members: &[Member], format: Format) -> Re
         }
         return Ok(false);
     }
-    let mut accounts: BTreeMap<String, Vec<Account>> = BTreeMap::new();
+    let mut accounts: BTreeMap<String, Vec<NodeReport>> = BTreeMap::new();
     for answer in collect(client, "", members)? {
-        for (name, account) in Account::decode_all(&answer.from, &answer.payload) {
+        for (name, account) in NodeReport::decode_all(&answer.from, &answer.payload) {
             let account = account.aged(answer.age);
             accounts.entry(name).or_default().push(account);
         }
@@ -104,21 +104,22 @@ fn explain_failed(client: &mut Client, members: &[Member], format: Format) -> Re
 fn explain(client: &mut Client, name: &str, members: &[Member]) -> Result<Option<Report>> {
     let answers = collect(client, name, members)?.into_iter();
     let accounts = answers.filter_map(|answer| {
-        let account = Account::decode(answer.from, &answer.payload)?;
+        let account = NodeReport::decode(answer.from, &answer.payload)?;
         Some(account.aged(answer.age))
     });
-    let mut accounts: Vec<Account> = accounts.collect();
+    let mut accounts: Vec<NodeReport> = accounts.collect();
     limit(&mut accounts, members);
     let is_member = members.iter().any(|member| *member.name == *name);
-    let is_known =
-        |it: &Account| it.status != MemberStatus::None || !it.remarks.is_empty() || it.misses_it();
+    let is_known = |it: &NodeReport| {
+        it.status != MemberStatus::None || !it.remarks.is_empty() || it.subject_has_not_rejoined()
+    };
     let now = ZonedDateTime::now();
     let report = || Report::new(name, &accounts, members, &now);
     Ok((is_member || accounts.iter().any(is_known)).then(report))
 }
 
 /// A member's response to the query.
-struct Answer {
+struct MemberReply {
     from: String,
     payload: Vec<u8>,
     /// Time since the response arrived. With packet loss, responses can arrive seconds apart.
@@ -126,7 +127,7 @@ struct Answer {
 }
 
 /// Queries all members for their records of `name`, or of all failed members if `name` is empty.
-fn collect(client: &mut Client, name: &str, members: &[Member]) -> Result<Vec<Answer>> {
+fn collect(client: &mut Client, name: &str, members: &[Member]) -> Result<Vec<MemberReply>> {
     let alive = members.iter().filter(|it| it.status == MemberStatus::Alive);
     let alive: BTreeSet<&str> = alive.map(|member| &*member.name).collect();
     let request = QueryRequest {
@@ -165,7 +166,7 @@ fn collect(client: &mut Client, name: &str, members: &[Member]) -> Result<Vec<An
         error => error,
     })?;
     let responses = answers.responses.into_iter();
-    let answers = responses.map(|(from, payload)| Answer {
+    let answers = responses.map(|(from, payload)| MemberReply {
         age: arrived.get(&from).map_or(Duration::ZERO, Instant::elapsed),
         from,
         payload,
@@ -178,8 +179,8 @@ fn reaches_nobody(reply: &QueryReply) -> bool {
     let QueryReply::Response { from, payload } = reply else {
         return false;
     };
-    let one = Account::decode(from.clone(), payload).into_iter();
-    let all = Account::decode_all(from, payload).into_iter();
+    let one = NodeReport::decode(from.clone(), payload).into_iter();
+    let all = NodeReport::decode_all(from, payload).into_iter();
     let mut accounts = one.chain(all.map(|(_, account)| account));
     accounts.any(|account| account.is_alone_since().is_some())
 }

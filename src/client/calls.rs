@@ -1,4 +1,4 @@
-//! The requests of a [`Client`], and what their answers mean.
+//! The request methods of [`Client`], and the decoding of their responses.
 
 use std::collections::BTreeMap;
 
@@ -17,32 +17,32 @@ use crate::wire::rpc::{
     TagsRequest, Text,
 };
 
-/// Longest answer without members, in bytes: enough for the keys of some hundred thousand nodes.
+/// Maximum size of a response other than a member list, in bytes. This fits a key listing for several hundred thousand nodes.
 const OTHERS_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// The body of a request that has none.
+/// Placeholder for requests without a body.
 const NONE: Option<&()> = None;
 
-/// The nodes' answers to a key operation, and the agent's error text if it failed on some of them.
+/// The aggregated responses to a key operation, and the agent's error message if the operation failed on any node.
 pub type KeyReply = (KeyReport, Option<String>);
 
-/// The agent's counters: values by section and key.
+/// The agent's statistics, by section and key.
 pub type Stats = BTreeMap<String, BTreeMap<String, String>>;
 
 /// The result of a join.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Joined {
-    /// Number of addresses that answered.
+    /// Number of addresses that responded.
     pub count: usize,
-    /// The error of the other addresses.
+    /// The error message for the addresses that failed, if any.
     pub error: Option<String>,
 }
 
 impl Client {
-    /// Connects, performs the handshake, and authenticates if the options have a key.
+    /// Connects to the agent, performs the handshake, and authenticates if `options` includes an auth token.
     ///
     /// # Errors
-    /// Any [`ClientError`].
+    /// Returns a [`ClientError`] if any of these steps fails.
     pub fn connect(options: &Options) -> Result<Self> {
         let mut client = Self::open(options)?;
         let handshake = HandshakeRequest {
@@ -57,27 +57,28 @@ impl Client {
         Ok(client)
     }
 
-    /// The members of the cluster.
+    /// Lists the members of the cluster.
     ///
     /// # Errors
-    /// Any [`ClientError`].
+    /// Returns a [`ClientError`] if the request fails.
     pub fn members(&mut self) -> Result<Vec<Member>> {
         self.begin_members()
             .and_then(|pending| self.finish(&pending))
     }
 
-    /// Asks for the members of the cluster.
+    /// Requests the member list without waiting for the response.
     ///
     /// # Errors
-    /// Any [`ClientError`].
+    /// Returns a [`ClientError`] if the request cannot be sent.
     pub fn begin_members(&mut self) -> Result<Pending<Vec<Member>>> {
         self.begin(Command::Members, NONE, read_members)
     }
 
-    /// The members whose name, status and tags match these regular expressions; an empty one matches all.
+    /// Lists the members whose name, status and tags match the given regular expressions. An empty name or status pattern
+    /// matches every member.
     ///
     /// # Errors
-    /// Any [`ClientError`].
+    /// Returns a [`ClientError`] if the request fails.
     pub fn members_filtered(
         &mut self,
         tags: &[(&str, &str)],
@@ -92,18 +93,18 @@ impl Client {
         self.call(Command::MembersFiltered, Some(&request), read_members)
     }
 
-    /// The agent's counters by section.
+    /// Returns the agent's statistics.
     ///
     /// # Errors
-    /// Any [`ClientError`].
+    /// Returns a [`ClientError`] if the request fails.
     pub fn stats(&mut self) -> Result<Stats> {
         self.begin_stats().and_then(|pending| self.finish(&pending))
     }
 
-    /// Asks for the agent's counters by section.
+    /// Requests the agent's statistics without waiting for the response.
     ///
     /// # Errors
-    /// Any [`ClientError`].
+    /// Returns a [`ClientError`] if the request cannot be sent.
     pub fn begin_stats(&mut self) -> Result<Pending<Stats>> {
         self.begin(Command::Stats, NONE, |reply| {
             let sections: StatsResponse<'_> = reply.succeeded()?.body()?;
@@ -115,19 +116,19 @@ impl Client {
         })
     }
 
-    /// The network coordinate of a node, if the agent knows one.
+    /// Returns a node's network coordinate, if the agent knows it.
     ///
     /// # Errors
-    /// Any [`ClientError`].
+    /// Returns a [`ClientError`] if the request fails.
     pub fn coordinate(&mut self, node: &str) -> Result<Option<Coordinate>> {
         self.begin_coordinate(node)
             .and_then(|pending| self.finish(&pending))
     }
 
-    /// Asks for the network coordinate of a node.
+    /// Requests a node's network coordinate without waiting for the response.
     ///
     /// # Errors
-    /// Any [`ClientError`].
+    /// Returns a [`ClientError`] if the request cannot be sent.
     pub fn begin_coordinate(&mut self, node: &str) -> Result<Pending<Option<Coordinate>>> {
         let node = Text::new(node);
         let request = CoordinateRequest { node };
@@ -137,19 +138,19 @@ impl Client {
         })
     }
 
-    /// Makes the agent join other nodes.
+    /// Makes the agent join a cluster through the given addresses.
     ///
     /// # Errors
-    /// [`ClientError::Agent`] if no address answered, or any other.
+    /// Returns [`ClientError::Agent`] if none of the addresses responded, or another error if the request fails.
     pub fn join<S: AsRef<str>>(&mut self, addresses: &[S], replay: bool) -> Result<Joined> {
         self.begin_join(addresses, replay)
             .and_then(|pending| self.finish(&pending))
     }
 
-    /// Asks the agent to join other nodes.
+    /// Starts a join without waiting for the response.
     ///
     /// # Errors
-    /// Any [`ClientError`].
+    /// Returns a [`ClientError`] if the request cannot be sent.
     pub fn begin_join<S: AsRef<str>>(
         &mut self,
         addresses: &[S],
@@ -171,20 +172,22 @@ impl Client {
         })
     }
 
-    /// Sends a user event.
+    /// Broadcasts a user event.
     ///
     /// # Errors
-    /// Any [`ClientError`].
+    /// Returns a [`ClientError`] if the request fails.
     pub fn user_event(&mut self, name: &str, payload: &[u8], coalesce: bool) -> Result<()> {
         self.begin_user_event(name, payload, coalesce)
             .and_then(|pending| self.finish(&pending))
     }
 
-    /// Sends a user event, and leaves the agent's answer for later. Take the answers before there are thousands: an agent
-    /// does not read from a client that does not read.
+    /// Broadcasts a user event without waiting for the response.
+    ///
+    /// Collect the responses before thousands accumulate, because the agent stops reading from a client that does not read its
+    /// responses.
     ///
     /// # Errors
-    /// Any [`ClientError`].
+    /// Returns a [`ClientError`] if the request cannot be sent.
     pub fn begin_user_event(
         &mut self,
         name: &str,
@@ -199,20 +202,20 @@ impl Client {
         self.begin(Command::Event, Some(&request), read_nothing)
     }
 
-    /// Changes a failed node's status to left. With `prune` the cluster forgets it altogether.
+    /// Changes a failed node's status to left. With `prune`, the node is also removed from the member list.
     ///
     /// # Errors
-    /// Any [`ClientError`].
+    /// Returns a [`ClientError`] if the request fails.
     pub fn force_leave(&mut self, node: &str, prune: bool) -> Result<()> {
         let node = Text::new(node);
         let request = ForceLeaveRequest { node, prune };
         self.call(Command::ForceLeave, Some(&request), read_nothing)
     }
 
-    /// Sets and deletes tags of the agent's node. A tag in both lists is set.
+    /// Sets and deletes tags on the agent's node. A tag that appears in both lists is set.
     ///
     /// # Errors
-    /// Any [`ClientError`].
+    /// Returns a [`ClientError`] if the request fails.
     pub fn update_tags(&mut self, set: &[(&str, &str)], delete: &[&str]) -> Result<()> {
         let request = TagsRequest {
             delete_tags: delete.iter().map(|tag| Text::new(tag)).collect(),
@@ -224,15 +227,15 @@ impl Client {
     /// Makes the agent leave the cluster and exit.
     ///
     /// # Errors
-    /// Any [`ClientError`].
+    /// Returns a [`ClientError`] if the request fails.
     pub fn leave(&mut self) -> Result<()> {
         self.call(Command::Leave, NONE, read_nothing)
     }
 
-    /// Subscribes to events. The filter is a comma-separated list; an empty one matches all.
+    /// Subscribes to events. `filter` is a comma-separated list of event filters, or empty for all events.
     ///
     /// # Errors
-    /// Any [`ClientError`].
+    /// Returns a [`ClientError`] if the request fails.
     pub fn stream(&mut self, filter: &str) -> Result<Subscription<StreamEvent>> {
         let r#type = Text::new(filter);
         self.subscribe(
@@ -242,10 +245,10 @@ impl Client {
         )
     }
 
-    /// Subscribes to the agent's log at this level and above.
+    /// Subscribes to the agent's log at `level` and above.
     ///
     /// # Errors
-    /// Any [`ClientError`].
+    /// Returns a [`ClientError`] if the request fails.
     pub fn monitor(&mut self, level: &str) -> Result<Subscription<String>> {
         let log_level = Text::new(level);
         self.subscribe(Command::Monitor, &MonitorRequest { log_level }, |record| {
@@ -282,45 +285,45 @@ impl Client {
         };
         let mut replies = self.subscribe(Command::Query, &request, QueryReply::decode)?;
         replies.is_last = |reply| *reply == QueryReply::Done;
-        // At a query's deadline Serf reports replies without a sender: it reads from channels that were closed a
-        // moment before its own timer.
+        // At a query's deadline, Serf can send spurious replies without a sender, because it reads from channels that were
+        // closed just before its own timer fired.
         replies.is_void = |reply| reply.from() == Some("");
         Ok(replies)
     }
 
-    /// Ends a stream or monitor. Its waiting records are dropped, and so are those that still arrive.
+    /// Stops a stream or monitor. Its buffered records are discarded, as are any still in flight.
     ///
     /// # Errors
-    /// Any [`ClientError`].
+    /// Returns a [`ClientError`] if the request fails.
     pub fn stop<T>(&mut self, subscription: Subscription<T>) -> Result<()> {
         let stop = subscription.seq;
         self.forget(stop);
         self.call(Command::Stop, Some(&StopRequest { stop }), read_nothing)
     }
 
-    /// Answers a query by the ID of its [`StreamEvent::Query`].
+    /// Responds to a query, using the ID from its [`StreamEvent::Query`].
     ///
     /// # Errors
-    /// Any [`ClientError`].
+    /// Returns a [`ClientError`] if the request fails.
     pub fn respond(&mut self, id: u64, payload: &[u8]) -> Result<()> {
         let payload = Payload::unless_empty(payload);
         let request = RespondRequest { id, payload };
         self.call(Command::Respond, Some(&request), read_nothing)
     }
 
-    /// Installs, uses, removes or lists the encryption keys of every node. Keys are in base64.
+    /// Installs, uses, removes or lists encryption keys on all nodes. Keys are in base64.
     ///
     /// # Errors
-    /// Any [`ClientError`] except the agent's errors, which are part of the reply.
+    /// Returns a [`ClientError`] if the request fails. Errors reported by the agent are part of the reply instead.
     pub fn keys(&mut self, operation: &KeyOperation) -> Result<KeyReply> {
         self.begin_keys(operation)
             .and_then(|pending| self.finish(&pending))
     }
 
-    /// Starts an operation on the keys of every node.
+    /// Starts a key operation on all nodes without waiting for the response.
     ///
     /// # Errors
-    /// Any [`ClientError`].
+    /// Returns a [`ClientError`] if the request cannot be sent.
     pub fn begin_keys(&mut self, operation: &KeyOperation) -> Result<Pending<KeyReply>> {
         let (command, key) = match operation {
             KeyOperation::Install(key) => (Command::InstallKey, Some(key)),
@@ -333,7 +336,7 @@ impl Client {
         self.begin(command, request.as_ref(), read_keys)
     }
 
-    /// Sends a request, whose answer is taken later.
+    /// Sends a request without waiting for the response.
     fn begin<T>(
         &mut self,
         command: Command,
@@ -348,12 +351,12 @@ impl Client {
         })
     }
 
-    /// Waits for the answer to a request, for as long as a request may take.
+    /// Waits for a response, up to the request timeout.
     fn finish<T>(&mut self, pending: &Pending<T>) -> Result<T> {
         if let Some(answer) = self.next(pending, Some(self.timeout))? {
             return Ok(answer);
         }
-        // The answer may still arrive and must be recognized then.
+        // Keep the entry, so that a late response can still be framed correctly and discarded.
         if let Some(request) = self.requests.get_mut(&pending.seq) {
             request.is_wanted = false;
         }
@@ -389,7 +392,8 @@ impl Client {
 }
 
 impl Message {
-    /// The body of an answer without members. A missing one, as that of some errors, reads as the type's zero value.
+    /// Decodes the body of a response other than a member list. A missing body, as with some errors, decodes as the default
+    /// value.
     fn body<'a, T: Deserialize<'a> + Default>(&'a self) -> Result<T> {
         match &self.body[..] {
             [] => Ok(T::default()),
@@ -401,7 +405,7 @@ impl Message {
         }
     }
 
-    /// The answer, unless it is an error.
+    /// Returns the message, or its error if it has one.
     fn succeeded(&self) -> Result<&Self> {
         match &self.error {
             Some(error) => Err(ClientError::Agent(error.clone())),
@@ -467,7 +471,7 @@ mod tests {
     use super::super::{Client, ClientError, Options, QueryReply};
     use crate::model::QueryRequest;
 
-    /// A server that answers each received object with the next of these.
+    /// Starts a server that responds to each received object with the next entry of `answers`.
     fn serve(answers: Vec<Vec<u8>>) -> Options {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -491,7 +495,7 @@ mod tests {
     const STATS: &[u8] = b"\x81\xa5agent\x81\xa4name\xa2n1";
 
     #[test]
-    fn answers_may_be_taken_in_any_order() {
+    fn responses_can_be_collected_in_any_order() {
         let both = [answer(1, STATS), answer(2, COORDINATE)].concat();
         let options = serve(vec![
             Vec::new(),
@@ -504,7 +508,7 @@ mod tests {
         let stats = client.begin_stats().unwrap();
         assert!(client.next(&stats, Some(Duration::ZERO)).unwrap().is_none());
         let nothing = client.next(&stats, Some(Duration::from_millis(1)));
-        assert!(nothing.unwrap().is_none(), "it may still come");
+        assert!(nothing.unwrap().is_none(), "the response is still pending");
         let coordinate = client.begin_coordinate("n1").unwrap();
         let there = client.next(&coordinate, None).unwrap().unwrap();
         assert!(there.is_some());
@@ -513,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_comes_too_late_is_known_for_what_it_is() {
+    fn late_response_is_discarded_after_timeout() {
         let late = [answer(1, STATS), answer(2, b"")].concat();
         let options = serve(vec![
             Vec::new(),
@@ -529,9 +533,9 @@ mod tests {
         client.user_event("deploy", b"", false).unwrap();
     }
 
-    /// While a request waits, the agent sends answers to requests that there are not, or a text that does not end.
+    /// While a request is pending, the agent sends responses to unknown requests, or a string that never ends.
     #[test]
-    fn a_call_ends_in_time_whatever_else_arrives() {
+    fn call_times_out_despite_unrelated_data() {
         let endless_text = [answer(1, b"\xdb\x02\x00\x00\x00"), vec![b'x']];
         for [first, then] in [[Vec::new(), answer(9, STATS)], endless_text] {
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -552,9 +556,9 @@ mod tests {
         }
     }
 
-    /// An agent that refuses a command before it looks at the body sends none, also where a body answers the command.
+    /// An agent that rejects a command before dispatching it sends no body, even if the command's response normally has one.
     #[test]
-    fn a_refusal_without_a_body_is_an_answer() {
+    fn error_without_body_completes_request() {
         for error in [
             "Authentication required",
             "Handshake required",
@@ -580,7 +584,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_from_nobody_are_left_out() {
+    fn query_replies_without_sender_are_skipped() {
         let record = |kind: &str, from: &str| {
             let record = rmpv::Value::Map(vec![
                 ("Type".into(), kind.into()),

@@ -1,4 +1,4 @@
-//! The bytes of a connection to an agent, sorted into answers and records.
+//! Framing and demultiplexing of the responses and records received from an agent.
 
 use std::collections::{HashMap, VecDeque};
 use std::io::{self, Read, Write};
@@ -13,28 +13,28 @@ use super::{Client, ClientError, Options, Result, decode};
 use crate::util::msgpack::frame::Scanner;
 use crate::wire::rpc::{Command, ResponseHeader, push_request};
 
-/// Larger messages are refused, in bytes. This is enough for some hundred thousand members.
+/// Maximum message size, in bytes. This fits a list of several hundred thousand members.
 const MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Limit for answers and records that wait to be taken, in bytes. Beyond it nothing more is read.
+/// Maximum total size of buffered responses and records, in bytes. Reading stops beyond this limit.
 const WAITING_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Memory for a waiting message in addition to its bytes.
+/// Memory overhead of a buffered message, in bytes.
 const WAITING_OVERHEAD: usize = 64;
-/// Memory that an empty inbox keeps, in bytes.
+/// Maximum capacity retained by an empty inbox, in bytes.
 const INBOX_BYTES_KEPT: usize = 1024 * 1024;
-/// Bytes read at once.
+/// Size of a single read, in bytes.
 const READ_BYTES: usize = 64 * 1024;
-/// Shortest time limit of a read: the system takes zero for none.
+/// Minimum read timeout, because the operating system treats zero as no timeout.
 const READ_WAIT_MIN: Duration = Duration::from_millis(1);
-/// How long a call may go on reading after its deadline, to take what has arrived by then.
+/// How long a call may keep reading after its deadline to drain data that has already arrived.
 const GRACE: Duration = Duration::from_secs(1);
-/// These errors have no body, whatever the command.
+/// Error responses that never have a body, regardless of the command.
 pub(crate) const ERRORS_WITHOUT_BODY: [&str; 3] = [
     "Authentication required",
     "Handshake required",
     "Unsupported command",
 ];
 
-/// The beginning of a greeting or error of another protocol, such as HTTP or SSH, if these bytes are one.
+/// Returns the start of the first line if `bytes` looks like a banner or error from a text protocol such as HTTP or SSH.
 fn first_line(bytes: &[u8]) -> Option<&str> {
     const SHOWN: usize = 60;
     let line = bytes.split(|byte| matches!(byte, b'\r' | b'\n')).next()?;
@@ -43,29 +43,29 @@ fn first_line(bytes: &[u8]) -> Option<&str> {
     str::from_utf8(line).ok().filter(|_| is_text)
 }
 
-/// An answer or a record.
+/// A response or a record.
 #[derive(Debug)]
 pub(super) struct Message {
     pub(super) error: Option<String>,
-    /// Empty if there is none.
+    /// The encoded body, or empty if there is none.
     pub(super) body: Vec<u8>,
 }
 
 impl Message {
-    /// Its memory while it waits, in bytes.
+    /// Returns the memory used while the message is buffered, in bytes.
     fn size(&self) -> usize {
         self.error.as_ref().map_or(0, String::len) + self.body.len() + WAITING_OVERHEAD
     }
 }
 
-/// A request whose answer, or whose last record, has not been taken.
+/// An in-flight request whose response or final record has not been consumed yet.
 #[derive(Debug)]
 pub(super) struct Open {
-    /// The command, until its answer arrives.
+    /// The command, until its response arrives.
     unanswered: Option<Command>,
-    /// Whether the caller still wants the answer.
+    /// Whether the caller is still interested in the response.
     pub(super) is_wanted: bool,
-    /// Messages that wait to be taken, oldest first.
+    /// Buffered messages, oldest first.
     waiting: VecDeque<Message>,
 }
 
@@ -88,13 +88,13 @@ impl Client {
         })
     }
 
-    /// The socket, and what was read from it behind the last answer. For callers that go on by themselves.
+    /// Returns the socket and any bytes read past the last response, for callers that take over the connection.
     #[cfg(feature = "bench")]
     pub(crate) fn into_parts(mut self) -> (Socket, Vec<u8>) {
         (self.socket, self.inbox.split_off(self.taken))
     }
 
-    /// Sends a request. Its messages are taken by the returned number.
+    /// Sends a request and returns its sequence number.
     pub(super) fn send(&mut self, command: Command, body: Option<&impl Serialize>) -> Result<u64> {
         let seq = self.next_seq;
         self.next_seq += 1;
@@ -111,13 +111,13 @@ impl Client {
         Ok(seq)
     }
 
-    /// Drops what waits for a request, and what still arrives.
+    /// Discards a request's buffered messages, as well as any that arrive later.
     pub(super) fn forget(&mut self, seq: u64) {
         while self.take(seq).is_some() {}
         self.requests.remove(&seq);
     }
 
-    /// Waits for the next message for a request; `None` if none arrives in time, or there are no more.
+    /// Waits for a request's next message. Returns `None` on timeout or if the request has finished.
     pub(super) fn next_message(
         &mut self,
         seq: u64,
@@ -140,19 +140,18 @@ impl Client {
         Some(message)
     }
 
-    /// Waits for an answer or record of any request, which [`next`](Self::next) returns. Returns whether there is one within
-    /// the timeout.
+    /// Waits until a response or record for any request is available from [`next`](Self::next). Returns `false` on timeout.
     ///
     /// # Errors
-    /// Any [`ClientError`].
+    /// Returns a [`ClientError`] if reading from the connection fails.
     pub fn wait(&mut self, timeout: Option<Duration>) -> Result<bool> {
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         Ok(self.waiting_bytes > 0 || self.read_message(deadline)?)
     }
 
-    /// Reads until one message has been sorted. Returns whether one arrived before the deadline.
+    /// Reads until one message has been dispatched. Returns `false` if the deadline passes first.
     fn read_message(&mut self, deadline: Option<Instant>) -> Result<bool> {
-        while !self.sort_in()? {
+        while !self.dispatch_next_message()? {
             if !self.fill(deadline)? {
                 return Ok(false);
             }
@@ -160,9 +159,9 @@ impl Client {
         Ok(true)
     }
 
-    /// Takes one message, a header with its body, from the inbox and stores it for its request or subscription. Returns
-    /// whether there was one.
-    fn sort_in(&mut self) -> Result<bool> {
+    /// Moves one message (a header and its body) from the inbox to its request's queue. Returns `false` if no complete message
+    /// is available.
+    fn dispatch_next_message(&mut self) -> Result<bool> {
         if self.waiting_bytes > WAITING_BYTES_MAX {
             return Err(ClientError::Backlog(WAITING_BYTES_MAX));
         }
@@ -181,7 +180,7 @@ impl Client {
                 (header.seq, error)
             }
         };
-        // A message that answers no request is a record, and every record has a body.
+        // A message that is not the response to a pending request is a record, and records always have a body.
         let request = self.requests.get(&seq);
         let has_body = request
             .and_then(|request| request.unanswered)
@@ -224,8 +223,10 @@ impl Client {
         Ok(Some(frame))
     }
 
-    /// Reads once into the inbox. Returns whether data arrived before the deadline. Those that are there already count even
-    /// after it, but only for a [`GRACE`], as an agent may never stop sending.
+    /// Reads once into the inbox. Returns whether data arrived before the deadline.
+    ///
+    /// Data that is already available is still read after the deadline, but only within [`GRACE`], because an agent might never
+    /// stop sending.
     fn fill(&mut self, deadline: Option<Instant>) -> Result<bool> {
         self.inbox.drain(..self.taken);
         self.taken = 0;
@@ -251,13 +252,13 @@ impl Client {
                 }
                 Err(error) => match error.kind() {
                     io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => return Ok(false),
-                    // A signal arrived. A caller that waits without a limit may want to react.
+                    // Return on a signal, so that a caller waiting without a timeout can react to it.
                     io::ErrorKind::Interrupted if left.is_none() || is_over => return Ok(false),
                     io::ErrorKind::Interrupted => continue,
                     _ => error.into(),
                 },
             };
-            // A caller that does not wait first takes what arrived before the end.
+            // Let a non-blocking caller drain the buffered messages before it sees the error.
             return if is_over && self.waiting_bytes > 0 {
                 Ok(false)
             } else {
@@ -269,17 +270,17 @@ impl Client {
 
 #[cfg(unix)]
 impl AsFd for Client {
-    /// Readable when the agent has sent data or closed the connection.
+    /// Returns a file descriptor that becomes readable when the agent sends data or closes the connection.
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
 }
 
 impl From<io::Error> for ClientError {
-    /// The error of an open connection.
+    /// Classifies an I/O error on an established connection.
     fn from(error: io::Error) -> Self {
         match error.kind() {
-            // Windows reports this one if data were on their way.
+            // Windows reports `ConnectionAborted` if data was in flight.
             io::ErrorKind::ConnectionReset
             | io::ErrorKind::BrokenPipe
             | io::ErrorKind::ConnectionAborted => Self::Closed,

@@ -1,4 +1,4 @@
-//! A blocking client for the RPC of Serf agents, this one and Serf's.
+//! A blocking RPC client for serfling and Serf agents.
 //!
 //! ```no_run
 //! use serfling::client::{Client, Options};
@@ -14,13 +14,13 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! One connection carries requests and any number of subscriptions. Records that arrive while the caller waits for
-//! something else are kept, up to a limit. [`Client::begin_members`] and similar methods send a request and leave its
-//! answer for later, so that several are under way. A request has a time limit; waiting for the next record has none unless
-//! the caller sets one. A [`ReconnectingStream`] continues when the agent is back.
+//! A single connection multiplexes requests and any number of subscriptions. Records that arrive while the caller is waiting for
+//! something else are buffered, up to a limit. To pipeline requests, use [`Client::begin_members`] and similar methods, which
+//! return without waiting for the response. Requests have a timeout, whereas waiting for a record has none unless the caller
+//! sets one. A [`ReconnectingStream`] resumes automatically when the agent becomes available again.
 //!
-//! In a loop that waits for other things too, the connection's descriptor ([`AsFd`](std::os::fd::AsFd)) becomes readable when there are
-//! data:
+//! To integrate with an event loop, poll the connection's file descriptor ([`AsFd`](std::os::fd::AsFd)), which becomes readable
+//! when data arrives:
 //!
 //! ```no_run
 //! use std::time::Duration;
@@ -32,7 +32,7 @@
 //! let events = client.stream("")?;
 //! let stats = client.begin_stats()?;
 //! loop {
-//!     // With the program's other descriptors beside it.
+//!     // Add the application's other file descriptors here.
 //!     poll(&mut [PollFd::new(&client, PollFlags::IN)], None)?;
 //!     while let Some(event) = client.next(&events, Some(Duration::ZERO))? {
 //!         println!("{event:?}");
@@ -45,8 +45,8 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! A hostile agent can't fill the client's memory: messages and what waits of them are bounded in bytes, and are decoded
-//! into types that are not much larger.
+//! A malicious agent cannot exhaust the client's memory. Both individual messages and the total amount buffered have size
+//! limits, and decoded values are not much larger than their encoding.
 
 mod calls;
 mod connection;
@@ -73,25 +73,25 @@ use crate::util::address::RpcAddr;
 use crate::util::msgpack::{self, frame::Scanner};
 use crate::util::secret::Secret;
 
-/// Time limit for an answer, the same as in Serf's client.
+/// Default timeout for connecting and for responses, the same as in Serf's client.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Address, key and time limits for the connection to an agent.
+/// The address, auth token and timeouts for a connection to an agent.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Options {
     /// `host:port` or `unix:/path`.
     pub address: RpcAddr,
-    /// The agent's auth key, if it has one.
+    /// The agent's auth token, if it requires one.
     pub auth_key: Option<Secret>,
-    /// Time limit for connecting.
+    /// Timeout for connecting.
     pub connect_timeout: Duration,
-    /// Time limit for the answer to a request.
+    /// Timeout for the response to a request.
     pub request_timeout: Duration,
 }
 
 impl Options {
-    /// Options for the agent at `address`.
+    /// Creates default options for the agent at `address`.
     pub const fn new(address: RpcAddr) -> Self {
         Self {
             address,
@@ -101,7 +101,7 @@ impl Options {
         }
     }
 
-    /// The same options with an auth key. An empty key means none.
+    /// Sets the auth token. An empty string disables authentication.
     #[must_use]
     pub fn auth_key(mut self, key: &str) -> Self {
         self.auth_key = (!key.is_empty()).then(|| key.into());
@@ -112,78 +112,78 @@ impl Options {
 /// The result of a call.
 pub type Result<T, E = ClientError> = std::result::Result<T, E>;
 
-/// Why a call failed.
+/// An error from a client call.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClientError {
-    /// The agent can't be reached.
+    /// The agent could not be reached.
     #[error("cannot connect to the agent at {address}: {source}")]
     Connect {
         /// The agent's address.
         address: RpcAddr,
-        /// The system's error.
+        /// The underlying OS error.
         source: std::io::Error,
     },
-    /// The agent did not answer in time.
+    /// The agent did not respond in time.
     #[error("timeout while waiting for a response from the agent")]
     Timeout,
     /// The agent closed the connection.
     #[error("client closed: the agent closed the connection")]
     Closed,
-    /// The connection broke.
+    /// An I/O error occurred on the connection.
     #[error("lost the connection to the agent: {0}")]
     Io(std::io::Error),
-    /// The agent answered with this error.
+    /// The agent responded with this error message.
     #[error("{0}")]
     Agent(String),
-    /// The data are not the RPC protocol.
+    /// The agent sent data that violates the RPC protocol.
     #[error("invalid RPC response: {0}")]
     Protocol(String),
-    /// Too many records or answers wait to be taken, so nothing more can be read. Contains the limit, in bytes.
+    /// Too many unconsumed records or responses are buffered, so nothing more can be read. Contains the limit, in bytes.
     #[error(
         "more than {0} bytes of records and responses are buffered; read them before sending more requests"
     )]
     Backlog(usize),
 }
 
-/// A request whose answer, a `T`, is to come.
+/// A handle to an in-flight request whose response decodes to a `T`.
 #[derive(Debug)]
 pub struct Pending<T> {
     seq: u64,
     read: fn(&Message) -> Result<T>,
     is_last: fn(&T) -> bool,
-    /// Whether this is left out.
+    /// Whether a decoded message should be skipped.
     is_void: fn(&T) -> bool,
 }
 
-/// A request that has been granted, and whose records are to come: a stream, a monitor or the answers to a query.
+/// A handle to an accepted request that yields records: a stream, a monitor or a query.
 pub type Subscription<T> = Pending<T>;
 
 /// A connection to an agent.
 #[derive(Debug)]
 pub struct Client {
     socket: Socket,
-    /// Time limit for answers.
+    /// Timeout for responses.
     timeout: Duration,
     next_seq: u64,
     inbox: Vec<u8>,
-    /// Number of bytes of the inbox that have been handled.
+    /// Number of inbox bytes that have been consumed.
     taken: usize,
     scanner: Scanner,
-    /// Seq and error of a header whose body has not arrived.
+    /// `Seq` and error of a header whose body has not arrived yet.
     header: Option<(u64, Option<String>)>,
-    /// The requests to which something is to come, by their numbers.
+    /// In-flight requests and subscriptions, by sequence number.
     requests: HashMap<u64, Open>,
-    /// Memory of all waiting answers and records, in bytes.
+    /// Memory used by all buffered responses and records, in bytes.
     waiting_bytes: usize,
 }
 
 impl Client {
-    /// Waits for the answer to a request, or the next record of a subscription. `None` if there is none within the timeout, or
-    /// no more.
+    /// Waits for a request's response or a subscription's next record. Returns `None` on timeout, or if nothing more will
+    /// arrive.
     ///
     /// # Errors
-    /// Any [`ClientError`].
+    /// Returns a [`ClientError`] if the connection fails, the message cannot be decoded, or the agent reports an error.
     pub fn next<T>(
         &mut self,
         pending: &Pending<T>,
@@ -202,7 +202,7 @@ impl Client {
         Ok(None)
     }
 
-    /// An iterator over the records of a subscription, until it ends or fails.
+    /// Returns a blocking iterator over a subscription's records, which ends when the subscription completes or fails.
     pub fn records<T>(
         &mut self,
         subscription: &Subscription<T>,

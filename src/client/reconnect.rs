@@ -1,4 +1,4 @@
-//! A stream of events that survives the loss of its connection.
+//! An event stream that reconnects automatically.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -8,46 +8,47 @@ use super::{Client, ClientError, Options, Result, StreamEvent, Subscription};
 /// Time between attempts to reconnect.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// An update of a [`ReconnectingStream`].
+/// An update from a [`ReconnectingStream`].
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum StreamUpdate {
-    /// The stream begins, or begins again. Changes of members in between are not reported, so list the members again.
+    /// The stream has connected or reconnected. Membership changes that happened while disconnected are not reported, so list
+    /// the members again.
     Connected,
-    /// The connection is lost. The next call waits until the agent is back.
+    /// The connection was lost. Subsequent calls try to reconnect.
     Disconnected(ClientError),
-    /// User events may have been missed while the connection was lost: those with Lamport times between these two, if
-    /// they match the filter.
+    /// User events may have been missed while disconnected. This affects events that match the filter and have a Lamport time
+    /// between `after` and `before`.
     Missed {
-        /// Lamport time of the last user event before the loss.
+        /// Lamport time of the last user event before the disconnect.
         after: u64,
         /// Lamport time of the next user event.
         before: u64,
     },
-    /// An event of the stream.
+    /// An event from the stream.
     Event(StreamEvent),
 }
 
-/// A stream of events that connects when its agent is there, again after a restart or a broken connection, and reports
-/// missed events as far as they can be known.
+/// An event stream that waits for its agent to start and reconnects after a restart or a connection failure. Gaps in the user
+/// events are reported where they can be detected.
 #[derive(Debug)]
 pub struct ReconnectingStream {
     options: Options,
     filter: String,
     connection: Option<(Client, Subscription<StreamEvent>)>,
-    /// The event after a report of missed ones.
+    /// The event to return after a `Missed` update.
     next: Option<StreamEvent>,
     /// Lamport time of the last user event.
     last: Option<u64>,
     /// Whether no user event has arrived on this connection yet.
     resumed: bool,
-    /// Whether an agent has taken the auth key and the filter before. Later refusals may end, like any other failure.
+    /// Whether an agent has accepted the auth token and filter before. If so, later rejections are treated as transient.
     accepted: bool,
 }
 
 impl ReconnectingStream {
-    /// A stream of the agent's events, which need not run yet. The filter is a comma-separated list; an empty one matches
-    /// all.
+    /// Creates a stream without connecting, so the agent does not need to be running yet. `filter` is a comma-separated list of
+    /// event filters, or empty for all events.
     pub fn new(options: &Options, filter: &str) -> Self {
         Self {
             options: options.clone(),
@@ -60,17 +61,18 @@ impl ReconnectingStream {
         }
     }
 
-    /// The connection that the stream uses, for requests between its events, and for its descriptor. `None` while there is
-    /// none.
+    /// Returns the underlying client, or `None` while disconnected. Use it to make requests between events, or to poll its file
+    /// descriptor.
     pub fn client(&mut self) -> Option<&mut Client> {
         self.connection.as_mut().map(|(client, _)| client)
     }
 
-    /// Waits for the next update, at most for this time; `None` waits without a limit. Returns `None` if there is none by
-    /// then. An attempt to connect may take longer, up to the options' limits.
+    /// Waits up to `timeout` for the next update, or indefinitely if `timeout` is `None`. Returns `None` on timeout. A
+    /// connection attempt can overrun `timeout`, up to the timeouts in the options.
     ///
     /// # Errors
-    /// [`ClientError::Agent`] if the agent refuses the auth key or the filter, unless one has taken them before.
+    /// Returns [`ClientError::Agent`] if the agent rejects the auth token or the filter, unless they were accepted on an earlier
+    /// connection.
     pub fn next_update(&mut self, timeout: Option<Duration>) -> Result<Option<StreamUpdate>> {
         if let Some(event) = self.next.take() {
             return Ok(Some(StreamUpdate::Event(event)));
@@ -92,7 +94,7 @@ impl ReconnectingStream {
             match client.next(events, left) {
                 Ok(Some(event)) => return Ok(Some(self.note(event))),
                 Ok(None) if left == Some(Duration::ZERO) => return Ok(None),
-                // A signal arrived, or the time is up.
+                // The wait was interrupted by a signal or timed out.
                 Ok(None) => {}
                 Err(error) => {
                     self.connection = None;
@@ -102,7 +104,7 @@ impl ReconnectingStream {
         }
     }
 
-    /// Reports missed events before this one, if there are any.
+    /// Returns the update for `event`, or first reports a gap if events may have been missed.
     fn note(&mut self, event: StreamEvent) -> StreamUpdate {
         let StreamEvent::User(user) = &event else {
             return StreamUpdate::Event(event);
@@ -140,13 +142,13 @@ mod tests {
     use crate::model::UserEvent;
 
     #[test]
-    fn events_between_are_missed_only_if_the_connection_was_lost() {
+    fn lamport_gap_is_reported_only_after_reconnect() {
         let mut stream = ReconnectingStream::new(
             &Options::new("127.0.0.1:7373".parse().unwrap()),
             "user:deploy",
         );
         let mut missed = Vec::new();
-        // Events of other names have times too.
+        // Events with other names also consume Lamport times.
         for (resumed, ltime) in [(true, 3), (false, 9), (true, 10), (false, 15), (true, 20)] {
             stream.resumed |= resumed;
             let event = StreamEvent::User(UserEvent {

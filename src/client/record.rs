@@ -1,4 +1,4 @@
-//! Records of subscriptions, decoded.
+//! Decoded subscription records.
 
 use serde::Serialize;
 
@@ -9,7 +9,7 @@ use crate::wire::rpc::{
     MemberEventRecord, MissingEventsRecord, QueryEventRecord, QueryRecord, Text, UserEventRecord,
 };
 
-/// A record of a stream.
+/// An event received on a stream.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(tag = "event", rename_all = "lowercase")]
 #[non_exhaustive]
@@ -18,15 +18,15 @@ pub enum StreamEvent {
     Member(MemberEvent),
     /// A user event.
     User(UserEvent),
-    /// A query. Answer it with [`Client::respond`](super::Client::respond).
+    /// A query, which can be responded to with [`Client::respond`](super::Client::respond).
     Query {
-        /// The ID for the answer.
+        /// The ID to use when responding.
         id: u64,
         /// Lamport time of the query.
         ltime: u64,
-        /// Its name.
+        /// Name of the query.
         name: String,
-        /// Its payload.
+        /// Payload of the query.
         payload: Vec<u8>,
     },
     /// The agent has skipped user events, because no member that it could reach still had them. Serf agents do not report this.
@@ -46,7 +46,7 @@ pub enum StreamEvent {
 
 impl StreamEvent {
     pub(super) fn decode(message: &Message) -> Result<Self> {
-        /// The common field of all records of a stream.
+        /// The field that all stream records have in common.
         #[derive(serde::Deserialize)]
         struct Kind<'a> {
             #[serde(rename = "Event", borrow)]
@@ -96,20 +96,20 @@ impl StreamEvent {
     }
 }
 
-/// A record of a query that this client sent.
+/// A reply to a query that this client sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(not(feature = "internals"), non_exhaustive)]
 pub enum QueryReply {
-    /// A node has received the query.
+    /// A node has acknowledged the query.
     Ack {
         /// The node's name.
         from: String,
     },
-    /// A node has answered.
+    /// A node has responded.
     Response {
         /// The node's name.
         from: String,
-        /// The answer.
+        /// The response payload.
         payload: Vec<u8>,
     },
     /// The nodes that the query targets. This is the first reply if the query
@@ -125,12 +125,12 @@ pub enum QueryReply {
         /// The outcome.
         outcome: QueryOutcome,
     },
-    /// The query has ended.
+    /// The query has completed.
     Done,
 }
 
 impl QueryReply {
-    /// The name of the node that it comes from.
+    /// Returns the name of the node that sent the reply.
     pub fn from(&self) -> Option<&str> {
         match self {
             Self::Ack { from } | Self::Response { from, .. } | Self::Outcome { from, .. } => {

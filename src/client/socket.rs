@@ -1,4 +1,4 @@
-//! The connection to an agent: TCP, or a Unix socket.
+//! A blocking TCP or Unix socket connection to an agent.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -33,7 +33,7 @@ impl Socket {
         Ok(Self::Tcp(stream))
     }
 
-    /// Sets the time limit of each read.
+    /// Sets the timeout for each read.
     pub(super) fn set_read_timeout(&self, limit: Option<Duration>) -> io::Result<()> {
         match self {
             Self::Tcp(stream) => stream.set_read_timeout(limit),
@@ -42,7 +42,7 @@ impl Socket {
         }
     }
 
-    /// Sets the time limit of each write.
+    /// Sets the timeout for each write.
     pub(super) fn set_write_timeout(&self, limit: Option<Duration>) -> io::Result<()> {
         match self {
             Self::Tcp(stream) => stream.set_write_timeout(limit),

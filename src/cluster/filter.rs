@@ -1,12 +1,12 @@
-//! The filters of a query, for clusters that answer for their members themselves.
+//! Query filter evaluation, for custom backends that respond on behalf of their members.
 
 use crate::model::{ClusterError, Member, QueryRequest};
 use crate::util::expression::{Anchors, Budget, Expression, ExpressionError, Matcher};
 
-/// Tells which members a query is for.
+/// Determines which members a query applies to.
 ///
-/// A member has to be one of the query's nodes, if it names any, and each of its expressions has to match a part of the
-/// value of its tag. A tag that the member does not have is empty.
+/// If the query lists node names, the member must be one of them. In addition, each tag pattern must match a substring of the
+/// corresponding tag's value. A missing tag is treated as empty.
 ///
 /// ```
 /// use serfling::cluster::QueryFilter;
@@ -31,10 +31,10 @@ pub struct QueryFilter<'a> {
 }
 
 impl<'a> QueryFilter<'a> {
-    /// Reads the filters of a query.
+    /// Compiles a query's filters.
     ///
     /// # Errors
-    /// [`ClusterError::InvalidFilter`].
+    /// Returns [`ClusterError::InvalidFilter`] if a regular expression is invalid or too large.
     pub fn new(request: &'a QueryRequest) -> Result<Self, ClusterError> {
         let mut budget = Budget::request();
         let tags = request.filter_tags.iter().map(|(tag, expression)| {
@@ -50,11 +50,11 @@ impl<'a> QueryFilter<'a> {
         })
     }
 
-    /// Whether the query is for this member.
+    /// Whether the query applies to `member`.
     ///
     /// # Errors
-    /// [`ClusterError::InvalidFilter`] if the expressions take too much work: all members together may take some ten
-    /// milliseconds.
+    /// Returns [`ClusterError::InvalidFilter`] if matching exceeds the filter's budget, which is about 10 ms for all members
+    /// together.
     pub fn matches(&mut self, member: &Member) -> Result<bool, ClusterError> {
         let Self {
             nodes,

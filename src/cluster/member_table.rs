@@ -1,4 +1,4 @@
-//! The members of a cluster of the program's own, and what its clients hear of them.
+//! Membership bookkeeping for custom backends.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,11 +8,10 @@ use crate::model::{
     Outcome, QueryId, QueryRequest, UserEvent,
 };
 
-/// The members of a cluster of the program's own, and what its clients hear of them: what each implementation of
-/// [`Cluster`](super::Cluster) needs besides its purpose.
+/// A member list and output queue that provides the boilerplate for a custom [`Cluster`](super::Cluster) implementation.
 ///
-/// Each change raises the version and emits its event in one step. Events, queries and operations get their numbers here, and their
-/// outputs wait until [`poll_output`](Self::poll_output).
+/// Every change both increments the version and emits the matching event. The table also assigns IDs to events, queries and
+/// operations, and queues their outputs for [`poll_output`](Self::poll_output).
 ///
 /// ```
 /// use serfling::cluster::{MemberTable, Output};
@@ -30,17 +29,17 @@ use crate::model::{
 /// ```
 #[derive(Debug)]
 pub struct MemberTable {
-    /// This program.
+    /// The local node.
     local: Member,
     others: BTreeMap<NodeName, Member>,
     version: u64,
-    /// The Lamport time of events and queries, and the number of operations.
+    /// Source of Lamport times for events and queries, and of operation IDs.
     clock: u64,
     outputs: VecDeque<Output>,
 }
 
 impl MemberTable {
-    /// A cluster that consists of this program.
+    /// Creates a table that contains only the local node.
     pub const fn new(local: Member) -> Self {
         Self {
             local,
@@ -51,12 +50,12 @@ impl MemberTable {
         }
     }
 
-    /// This program, as a member.
+    /// Returns the local node's member entry.
     pub const fn local(&self) -> &Member {
         &self.local
     }
 
-    /// The member with this name, which may be this program.
+    /// Looks up a member by name, including the local node.
     pub fn get(&self, name: &str) -> Option<&Member> {
         let is_local = *self.local.name == *name;
         is_local
@@ -64,13 +63,16 @@ impl MemberTable {
             .or_else(|| self.others.get(name))
     }
 
-    /// All members: first this program, then the others by name.
+    /// Iterates over all members: the local node first, then the rest in name order.
     pub fn iter(&self) -> impl Iterator<Item = &Member> {
         std::iter::once(&self.local).chain(self.others.values())
     }
 
-    /// Number of members, this program included.
-    #[expect(clippy::len_without_is_empty, reason = "this program is always in it")]
+    /// Number of members, including the local node.
+    #[expect(
+        clippy::len_without_is_empty,
+        reason = "the table always contains the local node"
+    )]
     pub fn len(&self) -> usize {
         1 + self.others.len()
     }
@@ -80,8 +82,8 @@ impl MemberTable {
         self.version
     }
 
-    /// Adds a member or changes it, this program included, and emits what has happened to it. A member that is as it was causes
-    /// nothing.
+    /// Adds or updates a member, which may be the local node, and emits the corresponding event. Does nothing if the member is
+    /// unchanged.
     pub fn put(&mut self, member: Member) {
         let before = self.get(&member.name);
         if before == Some(&member) {
@@ -103,7 +105,7 @@ impl MemberTable {
         self.changed(kind, member);
     }
 
-    /// Removes a member for good, which its clients hear as `member-reap`. This program stays.
+    /// Removes a member and emits a `member-reap` event. The local node cannot be removed.
     pub fn remove(&mut self, name: &str) -> Option<Member> {
         let member = self.others.remove(name)?;
         self.changed(MemberEventKind::Reap, member.clone());
@@ -116,7 +118,7 @@ impl MemberTable {
         self.emit(Event::Member(MemberEvent { kind, members }));
     }
 
-    /// Emits an event, such as a query that this program has to answer.
+    /// Emits an event, such as a query for the local node to respond to.
     pub fn emit(&mut self, event: Event) {
         self.outputs.push_back(Output::Event(event));
     }
@@ -132,11 +134,13 @@ impl MemberTable {
         }));
     }
 
-    /// Passes a query to the living members for which it is: acknowledges it for them if the request wants that, and returns
-    /// them. [Answer](Self::answer) for each that has something to say, at any time, then [end](Self::end_query) the query.
+    /// Starts a query and returns the live members that match it, emitting an ack for each if the request asks for acks.
+    ///
+    /// Afterward, call [`answer`](Self::answer) at any time for each member that has a response, and finally
+    /// [`end_query`](Self::end_query).
     ///
     /// # Errors
-    /// [`ClusterError::InvalidFilter`].
+    /// Returns [`ClusterError::InvalidFilter`] if a filter is invalid or too expensive.
     pub fn ask(&mut self, request: &QueryRequest) -> Result<(QueryId, Vec<Member>), ClusterError> {
         let mut filter = QueryFilter::new(request)?;
         let mut asked = Vec::new();
@@ -157,7 +161,7 @@ impl MemberTable {
         Ok((query, asked))
     }
 
-    /// Emits a member's answer to a query.
+    /// Emits a member's response to a query.
     pub fn answer(&mut self, query: QueryId, member: &str, payload: Vec<u8>) {
         self.outputs.push_back(Output::QueryResponse {
             query,
@@ -166,17 +170,18 @@ impl MemberTable {
         });
     }
 
-    /// Ends a query: nobody answers it any more.
+    /// Completes a query. No further responses may follow.
     pub fn end_query(&mut self, query: QueryId) {
         self.outputs.push_back(Output::QueryDone { query });
     }
 
-    /// The number of a new operation, for [`Cluster::start`](super::Cluster::start). [End](Self::end_operation) it at once or later.
+    /// Allocates an ID for [`Cluster::start`](super::Cluster::start). [Complete](Self::end_operation) the operation immediately
+    /// or later.
     pub fn begin_operation(&mut self) -> OperationId {
         OperationId(self.tick())
     }
 
-    /// Ends an operation.
+    /// Completes an operation.
     pub fn end_operation(&mut self, operation_id: OperationId, outcome: Outcome) {
         self.outputs.push_back(Output::Completed {
             operation_id,
@@ -184,7 +189,7 @@ impl MemberTable {
         });
     }
 
-    /// The next output, for [`Cluster::poll_output`](super::Cluster::poll_output).
+    /// Returns the next output, for [`Cluster::poll_output`](super::Cluster::poll_output).
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
@@ -204,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn each_change_is_told_once() {
+    fn put_emits_one_event_per_change() {
         let mut members = MemberTable::new(Member::alive("gateway", [10, 0, 0, 1].into(), 4000));
         let north = member(MemberStatus::Alive).with_tags([("site", "north")].into());
         let (alive, left) = (MemberStatus::Alive, MemberStatus::Left);

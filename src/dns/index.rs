@@ -1,7 +1,7 @@
-//! An index of members by name, so that a question about one of thousands does not look at all.
+//! A case-insensitive index of members by name, which avoids scanning thousands of members for each lookup.
 //!
-//! Letters' case does not matter in it. It is made when a second question comes before any member has changed: in a cluster that
-//! changes all the time it would cost more than it saves.
+//! The index is built lazily, when a second query arrives with no membership change in between. In a cluster with constant
+//! churn, building it would cost more than it saves.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -9,28 +9,29 @@ use std::hash::{BuildHasher, RandomState};
 use crate::cluster::Cluster;
 use crate::model::{Member, MemberStatus, NodeName};
 
-/// The members that a question can be about.
+/// The members that a query might match.
 #[derive(Debug)]
 pub(super) enum Candidates {
-    /// At most this one.
+    /// At most one member.
     One(Option<Member>),
     All,
 }
 
-/// The index.
+/// A lazily built index of member names.
 #[derive(Debug, Default)]
 pub(super) struct Index {
-    /// The version of the member list at the last question.
+    /// The member list version at the time of the last query.
     version: Option<u64>,
-    /// Names by the hashes of their lower-case forms; `None` if several members share one. Empty if there is no index.
+    /// Names, keyed by the hash of their lowercase form. An entry is `None` if several members share the hash. The map is empty
+    /// until the index is built.
     by_hash: HashMap<u64, Option<NodeName>>,
     hasher: RandomState,
-    /// Whether names have dots. Then a name without a member can be a part of others.
+    /// Whether any member's name contains a dot. If so, a name without a member may still be the parent of other names.
     have_dots: bool,
 }
 
 impl Index {
-    /// The members that may have this name, apart from letters' case.
+    /// Returns the members that might have this name, ignoring case.
     pub(super) fn look_up<C: Cluster + ?Sized>(&mut self, name: &str, cluster: &C) -> Candidates {
         let version = cluster.members_version();
         if self.version.replace(version) != Some(version) {
@@ -44,7 +45,7 @@ impl Index {
             let name = name.as_ref()?;
             cluster.member(name)
         });
-        // If no living member has the name, those below it count.
+        // If no live member has this name, its subdomains decide whether the name exists, which requires a full scan.
         let is_it = |member: &Member| {
             member.name.eq_ignore_ascii_case(name)
                 && (member.status == MemberStatus::Alive || !self.have_dots)

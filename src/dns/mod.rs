@@ -1,23 +1,23 @@
-//! Members by name: a DNS server for one domain, without sockets and clock.
+//! A sans-I/O authoritative DNS server that provides service discovery for cluster members.
 //!
-//! | name | stands for |
+//! | Name | Resolves to |
 //! |---|---|
 //! | `NAME.node.serf` | the member with this name |
-//! | `VALUE.KEY.tag.serf` | members whose tag KEY is VALUE, e.g. `web.role.tag.serf` |
+//! | `VALUE.KEY.tag.serf` | members whose tag KEY has the value VALUE, such as `web.role.tag.serf` |
 //! | `all.serf`, `self.serf` | all members; this node |
 //! | `4.3.2.1.in-addr.arpa` | members at this address |
 //!
-//! Only living members are answered, in random order: their addresses (A, AAAA), their tags (TXT), and with SRV the port
-//! in their tag `port`, or in `port_http` if `_http._tcp.` stands before the name: then members with ports for other services only
-//! are no servers. `name.rs` explains what names may contain.
+//! Responses include only live members, in random order. A and AAAA records hold their addresses, and TXT records hold their
+//! tags. SRV records take the port from the `port` tag, or from `port_http` if the name is prefixed with `_http._tcp.`. With
+//! such a prefix, members that have ports only for other services are excluded. `name.rs` describes how names are encoded.
 //!
-//! This is no resolver: names outside the domain are refused. Addresses without a member have no name if they are
-//! private, or if the question is for an authority, as resolvers send to a server to which they delegated a network;
-//! other servers may know the rest.
+//! The server is not a recursive resolver, and refuses names outside its domain. A reverse lookup that matches no member returns
+//! NXDOMAIN if the address is private or the query is non-recursive, as it is when a resolver has delegated the network to this
+//! server. Any other such lookup is refused, because another server may know the address.
 //!
-//! A question costs a look at each member, unless it is about one that an index finds. What does not fit into an answer is left out, and resolvers ask again over TCP.
-//! A packet to another machine is at most [`AMPLIFICATION_MAX`] times as long as the question, since its sender may be
-//! forged.
+//! A query scans all members unless the index can resolve it. Records that do not fit are omitted and the response is marked as
+//! truncated, so that resolvers retry over TCP. To limit reflection attacks with spoofed source addresses, a UDP response to
+//! another host is at most [`AMPLIFICATION_MAX`] times the size of the query.
 
 mod index;
 pub(crate) mod name;
@@ -32,7 +32,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
 use self::index::{Candidates, Index};
-use self::name::{Asked, Place};
+use self::name::{Place, QueryName};
 use self::request::{ASKED, NAME_ERROR, REFUSED, Request};
 use crate::cluster::Cluster;
 use crate::model::{InvalidField, Member, MemberStatus};
@@ -40,13 +40,13 @@ use crate::sessions::{SessionId, Sessions};
 use crate::util::lossless;
 use crate::wire::dns::{Data, INTERNET, Name, Owner, Section, flag, kind, record_bytes};
 
-/// Longest packet in either direction, in bytes: it passes any usual path in one piece (DNS flag day 2020).
+/// Maximum UDP payload size in either direction, in bytes. This avoids fragmentation on typical paths (DNS Flag Day 2020).
 pub const PACKET_BYTES_MAX: usize = 1232;
-/// How many times as long as the question a packet to another machine is at most.
+/// Maximum ratio of response size to query size for UDP responses to other hosts.
 pub const AMPLIFICATION_MAX: usize = 8;
-/// Longest domain, in bytes: the rest of a name's 255 is for the member's.
+/// Maximum length of the domain, in bytes. The rest of a name's 255 bytes is left for the member's name.
 const DOMAIN_BYTES_MAX: usize = 100;
-/// The times of the domain for secondary servers, which it has none of, in seconds.
+/// The SOA refresh, retry and expire times, in seconds. They only matter to secondary servers, and this zone has none.
 const REFRESH: u32 = 3600;
 
 /// How a message arrived.
@@ -54,13 +54,13 @@ const REFRESH: u32 = 3600;
 pub enum Source {
     /// Over TCP.
     Stream,
-    /// As a packet from this machine. Packets of others can't have its addresses.
+    /// Over UDP from the local host. Remote senders cannot spoof these addresses.
     Here,
-    /// As a packet from elsewhere, whose sender may be forged.
+    /// Over UDP from another host, with a source address that may be spoofed.
     Elsewhere,
 }
 
-/// Answers questions about members.
+/// An authoritative DNS server for cluster members.
 #[derive(Debug)]
 pub struct Dns {
     domain: String,
@@ -70,10 +70,10 @@ pub struct Dns {
 }
 
 impl Dns {
-    /// Answers for this domain. Resolvers may keep an answer for `ttl` seconds. `rng` decides about the order of members.
+    /// Creates a server for `domain`. Resolvers may cache responses for `ttl` seconds, and `rng` shuffles the members.
     ///
     /// # Errors
-    /// The domain is none.
+    /// Fails if `domain` is not a valid domain name.
     pub fn new(domain: &str, ttl: u32, rng: StdRng) -> Result<Self, InvalidField> {
         let domain = domain.strip_suffix('.').unwrap_or(domain);
         if domain.len() > DOMAIN_BYTES_MAX || !name::is_host_name(domain) {
@@ -91,8 +91,8 @@ impl Dns {
         })
     }
 
-    /// Handles the first message of a client over TCP, where each follows its length. Returns the length of both, or `None` if
-    /// the message is incomplete.
+    /// Handles the next length-prefixed message from a TCP client. Returns the number of bytes consumed, or `None` if the
+    /// message is incomplete or invalid.
     pub(crate) fn handle_part<C: Cluster + ?Sized>(
         &mut self,
         sessions: &mut Sessions,
@@ -106,7 +106,7 @@ impl Dns {
             sessions.connections.close(id);
             return None;
         };
-        // Only those that RPC and HTTP count as clients can be refused.
+        // This cannot fail, because only RPC and HTTP clients count toward the client limit.
         let _ = sessions.connections.permit(id);
         sessions.connections.append(id, |out| {
             out.extend((answer.len() as u16).to_be_bytes());
@@ -115,7 +115,7 @@ impl Dns {
         Some(length.len() + message.len())
     }
 
-    /// Answers a message, unless it is no question.
+    /// Returns the response to a message, or `None` if the message is not a valid query.
     pub fn answer<C: Cluster + ?Sized>(
         &mut self,
         message: &[u8],
@@ -127,7 +127,7 @@ impl Dns {
         Some(self.reply(&request, bytes_max, cluster))
     }
 
-    /// The answer, with as many records as fit.
+    /// Builds the response, with as many records as fit.
     fn reply<C: Cluster + ?Sized>(
         &mut self,
         request: &Request,
@@ -136,7 +136,7 @@ impl Dns {
     ) -> Vec<u8> {
         let mut answer = request.begin(bytes_max);
         let name = request.name();
-        let asked = Asked::parse(&name, &self.domain, &cluster.local().name).ok_or(REFUSED);
+        let asked = QueryName::parse(&name, &self.domain, &cluster.local().name).ok_or(REFUSED);
         let found = request.check().and(asked).and_then(|asked| {
             let found = self.find(request, &asked, answer.room(), cluster)?;
             Ok((asked, found))
@@ -155,7 +155,7 @@ impl Dns {
                 for (data, addr) in &found.records {
                     answer.record(Section::Answer, ASKED, INTERNET, self.ttl, data);
                     if let Data::Service { target, .. } = data {
-                        let host = answer.place_of_last(target);
+                        let host = answer.offset_of_trailing_name(target);
                         hosts.extend(host.map(|host| (Owner::At(host), Data::Address(*addr))));
                     }
                 }
@@ -173,22 +173,23 @@ impl Dns {
                 }
             }
         }
-        // They spare the client questions, but the answer is complete without them.
+        // Additional records save the client further queries, but the response is complete without them.
         for (host, address) in hosts {
             if !answer.record(Section::Additional, host, INTERNET, self.ttl, &address) {
                 break;
             }
         }
-        // haproxy reads no further than this.
+        // The OPT record goes last, because HAProxy ignores any records after it.
         request.end(&mut answer);
         answer.finish()
     }
 
-    /// The records of living members that are asked for, up to a length in bytes. `Err` if others answer for the name.
+    /// Collects the requested records of live members, up to `bytes_max` bytes. Returns a response code as the error if this
+    /// server is not authoritative for the name.
     fn find<C: Cluster + ?Sized>(
         &mut self,
         request: &Request,
-        asked: &Asked,
+        asked: &QueryName,
         bytes_max: usize,
         cluster: &C,
     ) -> Result<Found, u16> {
@@ -206,7 +207,7 @@ impl Dns {
             ..Found::default()
         };
         let (mut matching, mut room) = (0, bytes_max);
-        // Several nodes of one machine have one address.
+        // Deduplicate addresses, because several nodes can run on one host.
         let mut told = HashSet::new();
         let mut look = |member: &Member| {
             if found.more && node.is_none() && (found.has_servers || !asked.names_service()) {
@@ -250,19 +251,21 @@ impl Dns {
         }
         if let Place::Address(ip) | Place::Network(ip) = asked.place
             && found.records.is_empty()
-            && !request.is_for_authority()
+            && !request.is_non_recursive()
             && !name::is_private(ip)
         {
-            // Other servers know whose address it is.
+            // Another server may know this address.
             return Err(REFUSED);
         }
         found.records.shuffle(&mut self.rng);
         Ok(found)
     }
 
-    /// The name whose authority this is. Of the names of addresses the agent does not know which part was delegated to it, so
-    /// it is the network around what is asked for: resolvers ignore an authority above the part that they delegated.
-    fn zone(&self, request: &Request, asked: &Asked) -> Option<Name> {
+    /// Returns the zone name for the SOA record.
+    ///
+    /// The agent does not know which part of the reverse tree was delegated to it, and resolvers ignore an SOA record above the
+    /// delegation point. Reverse lookups therefore use the smallest network that encloses the queried name.
+    fn zone(&self, request: &Request, asked: &QueryName) -> Option<Name> {
         let labels = request.question.name.labels();
         match asked.place {
             Place::Address(_) => Name::new(labels.skip(1)),
@@ -271,7 +274,7 @@ impl Dns {
         }
     }
 
-    /// Says how long resolvers may believe that there is nothing.
+    /// Returns the SOA data, which sets the negative caching TTL.
     fn authority<C: Cluster + ?Sized>(&self, cluster: &C) -> Option<Data<'static>> {
         let mut data = Vec::new();
         for inside in ["self.", "hostmaster."] {
@@ -285,22 +288,27 @@ impl Dns {
     }
 }
 
-/// What members have under a name.
+/// The result of looking up a name.
 #[derive(Debug, Default)]
 struct Found {
     /// Whether the name exists at all.
     exists: bool,
-    /// Whether a member has a port for the service. Then those with the port of something else are no servers of it.
+    /// Whether any member has a service-specific port tag. If so, members that have only the generic `port` tag are excluded.
     has_servers: bool,
     /// Records, each with the address of its member.
     records: Vec<(Data<'static>, IpAddr)>,
-    /// Whether there are more than fit. They are the same each time, so that a load balancer that does not ask again keeps
-    /// its servers.
+    /// Whether the records were truncated. The selection is deterministic, so that a load balancer that does not retry over TCP
+    /// sees a stable set of servers.
     more: bool,
 }
 
-/// The records of a member that are asked for.
-fn records(request: &Request, asked: &Asked, member: &Member, domain: &str) -> Vec<Data<'static>> {
+/// Returns a member's records that match the query.
+fn records(
+    request: &Request,
+    asked: &QueryName,
+    member: &Member,
+    domain: &str,
+) -> Vec<Data<'static>> {
     let host = || full_name(&name::of_node(&member.name), domain);
     let mut records = Vec::new();
     if matches!(asked.place, Place::Address(_)) {
@@ -325,7 +333,8 @@ fn records(request: &Request, asked: &Asked, member: &Member, domain: &str) -> V
         if request.wants(address.kind()) {
             records.push(address);
         }
-        // Those of several members would say nothing, and some clients take them for settings.
+        // Omit TXT records for tag lookups: a mix of several members' tags is meaningless, and some clients interpret TXT
+        // records as settings.
         if request.wants(kind::TXT) && !matches!(asked.place, Place::Tag(..)) {
             records.extend(member.tags.iter().map(|(key, value)| text(key, value)));
         }
@@ -333,12 +342,12 @@ fn records(request: &Request, asked: &Asked, member: &Member, domain: &str) -> V
     records
 }
 
-/// A name in the domain, unless it would be too long.
+/// Builds a name within the domain, or returns `None` if it would be too long.
 fn full_name(inside: &str, domain: &str) -> Option<Name> {
     Name::from_text(&format!("{inside}{domain}"))
 }
 
-/// A tag as `KEY=VALUE` (RFC 1464). A long one takes several strings, which clients join.
+/// Encodes a tag as a `KEY=VALUE` TXT record (RFC 1464). A long tag is split into several strings, which clients concatenate.
 fn text(key: &str, value: &str) -> Data<'static> {
     let tag = [&*lossless::to_bytes(key), b"=", &*lossless::to_bytes(value)].concat();
     let mut text = Vec::new();

@@ -1,8 +1,8 @@
-//! Names of the domain, and which members they stand for.
+//! The mapping between DNS names and members.
 //!
-//! Letters' case does not matter, and names and values may have dots. What is no host name is written as `0x` and its
-//! bytes in hexadecimal digits, in several labels if they are many. Members whose names differ in case only are found by
-//! these digits alone, so that none can answer for another.
+//! Names are case-insensitive, and member names and tag values may contain dots. Anything that is not a valid hostname is
+//! hex-encoded with a `0x` prefix, across several labels if necessary. Members whose names differ only in case can be looked up
+//! only in hex form, so that neither can impersonate the other.
 
 use std::cmp::Ordering;
 use std::net::{IpAddr, Ipv6Addr};
@@ -11,50 +11,50 @@ use crate::model::Member;
 use crate::util::lossless;
 use crate::wire::dns::LABEL_BYTES_MAX;
 
-/// Before the hexadecimal digits of a name or value.
+/// Prefix of a hex-encoded name or value.
 const DIGITS: &str = "0x";
-/// Between the name of a member and that of a group: `db1.node.db.role.tag.serf` is `db1.node.serf`. Some clients only believe in
-/// servers whose names have the end of the name that they asked for.
+/// Separates a member's name from a group name: `db1.node.db.role.tag.serf` is an alias for `db1.node.serf`. Some clients accept
+/// only SRV targets within the domain that they queried.
 const NODE_OF: &str = ".node.";
-/// How many bytes one label has as digits.
+/// Number of bytes per label in a hex-encoded name.
 const BYTES_PER_LABEL: usize = 30;
 
-/// What a name asks for.
+/// A parsed query name.
 #[derive(Debug)]
-pub(crate) struct Asked {
+pub(crate) struct QueryName {
     /// `http` for `_http._tcp.`, and empty for `_tcp.` alone.
     pub(crate) service: Option<String>,
     pub(crate) place: Place,
-    /// The name without the service, with the domain.
+    /// The fully qualified name without the service prefix.
     name: String,
 }
 
-/// What a name stands for, without a service.
+/// What a name refers to, ignoring any service prefix.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Place {
-    /// A part of the domain that only has names below it.
+    /// A name that has subdomains but no member records of its own.
     Branch,
-    /// No name of the domain.
+    /// A name that does not exist in the domain.
     Nothing,
     All,
-    Node(Wanted),
-    /// A key, and its value unless only the key is named.
-    Tag(Wanted, Option<Wanted>),
+    Node(NamePattern),
+    /// A tag name, and the tag's value if the query includes one.
+    Tag(NamePattern, Option<NamePattern>),
     Address(IpAddr),
-    /// A part of the names of addresses: the first of them.
+    /// A partial reverse lookup name, represented by the network's first address.
     Network(IpAddr),
 }
 
-/// A name or value that is asked for.
+/// A member name, tag name or tag value to match.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Wanted {
+pub(crate) struct NamePattern {
     text: String,
-    /// Whether letters' case matters.
+    /// Whether the match is case-sensitive.
     exact: bool,
 }
 
-impl Asked {
-    /// What a name in lower case asks for; `None` if this domain does not answer for it. `local` is the name of this node.
+impl QueryName {
+    /// Parses a lowercase query name. Returns `None` if the name is outside this server's zones. `local` is this node's name.
     pub(crate) fn parse(name: &str, domain: &str, local: &str) -> Option<Self> {
         let service = ["_tcp.", "_udp."].iter().find_map(|transport| {
             let (service, rest) = name.split_once(transport)?;
@@ -75,7 +75,7 @@ impl Asked {
         })
     }
 
-    /// Whether this stands for a member. `Some(false)` if only a longer name does.
+    /// Returns `Some(true)` if the name matches `member`, or `Some(false)` if only one of its subdomains does.
     pub(crate) fn matches(&self, member: &Member) -> Option<bool> {
         match &self.place {
             Place::Branch | Place::Nothing | Place::Network(_) => None,
@@ -94,22 +94,24 @@ impl Asked {
         }
     }
 
-    /// The name of a member below what is asked for, with the domain, if that is a service of several members.
+    /// For a service lookup by tag, returns the member's fully qualified alias within the queried domain.
     pub(crate) fn below(&self, member: &Member) -> Option<String> {
         let is_group = matches!(self.place, Place::Tag(..)) && !self.name.contains(NODE_OF);
         let is_group = is_group && self.names_service();
         is_group.then(|| format!("{}{}", of_node(&member.name), self.name))
     }
 
-    /// Whether it asks for the servers of a service.
+    /// Whether the name includes a specific service.
     pub(crate) fn names_service(&self) -> bool {
         self.service
             .as_ref()
             .is_some_and(|service| !service.is_empty())
     }
 
-    /// The port of a member, and whether it is that of the service: in the tag `port_SERVICE`, otherwise in `port`. With ports for
-    /// other services only, it is no server of this one.
+    /// Returns a member's port, and whether it is service-specific.
+    ///
+    /// The port comes from the `port_SERVICE` tag, falling back to `port`. A member that has `port_` tags only for other
+    /// services does not provide this service.
     pub(crate) fn port(&self, member: &Member) -> Option<(u16, bool)> {
         let service = self.service.as_ref().filter(|service| !service.is_empty());
         let own = service.and_then(|service| member.tags.get(&format!("port_{service}")));
@@ -124,24 +126,26 @@ impl Asked {
 }
 
 impl Place {
-    /// What stands before the domain, with the dot between them.
+    /// Parses the part of a name before the domain, including the separating dot.
     fn parse(inside: &str, local: &str) -> Option<Self> {
         if inside.is_empty() {
             return Some(Self::Branch);
         }
         Some(match inside.strip_suffix('.')?.rsplit_once('.') {
-            Some((name, "node")) => Self::Node(Wanted::new(name)),
+            Some((name, "node")) => Self::Node(NamePattern::new(name)),
             Some((tag, "tag")) if let Some((node, _)) = tag.rsplit_once(NODE_OF) => {
-                Self::Node(Wanted::new(node))
+                Self::Node(NamePattern::new(node))
             }
             Some((tag, "tag")) => match tag.rsplit_once('.') {
-                Some((value, key)) => Self::Tag(Wanted::new(key), Some(Wanted::new(value))),
-                None => Self::Tag(Wanted::new(tag), None),
+                Some((value, key)) => {
+                    Self::Tag(NamePattern::new(key), Some(NamePattern::new(value)))
+                }
+                None => Self::Tag(NamePattern::new(tag), None),
             },
             Some(_) => Self::Nothing,
             None => match inside {
                 "all." => Self::All,
-                "self." => Self::Node(Wanted {
+                "self." => Self::Node(NamePattern {
                     text: local.to_owned(),
                     exact: true,
                 }),
@@ -152,10 +156,10 @@ impl Place {
     }
 }
 
-impl Wanted {
+impl NamePattern {
     fn new(text: &str) -> Self {
         let joined = text.replace('.', "");
-        match joined.strip_prefix(DIGITS).and_then(from_digits) {
+        match joined.strip_prefix(DIGITS).and_then(decode_hex_digits) {
             Some(bytes) => Self {
                 text: lossless::from_bytes(&bytes).into_owned(),
                 exact: true,
@@ -171,7 +175,7 @@ impl Wanted {
         &self.text
     }
 
-    /// Whether letters' case matters, so that at most one member has this name.
+    /// Whether the match is case-sensitive, in which case at most one member can match.
     pub(super) const fn is_exact(&self) -> bool {
         self.exact
     }
@@ -187,30 +191,30 @@ impl Wanted {
     }
 }
 
-/// The name of a member, up to the domain.
+/// Returns a member's DNS name without the domain.
 pub(crate) fn of_node(name: &str) -> String {
     if is_host_name(name) && !name.starts_with(DIGITS) {
         return format!("{name}.node.");
     }
-    of_digits(name)
+    hex_node_name(name)
 }
 
-/// The name of a member that no other can have, up to the domain.
-pub(crate) fn of_digits(name: &str) -> String {
+/// Returns a member's unambiguous, hex-encoded DNS name without the domain.
+pub(crate) fn hex_node_name(name: &str) -> String {
     let bytes = lossless::to_bytes(name);
     let digits = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     let labels: Vec<String> = bytes.chunks(BYTES_PER_LABEL).map(digits).collect();
     format!("{DIGITS}{}.node.", labels.join("."))
 }
 
-fn from_digits(digits: &str) -> Option<Vec<u8>> {
+fn decode_hex_digits(digits: &str) -> Option<Vec<u8>> {
     let pairs = (0..digits.len()).step_by(2);
     pairs
         .map(|at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok())
         .collect()
 }
 
-/// The address or network that a name in `in-addr.arpa` or `ip6.arpa` stands for.
+/// Parses a name in `in-addr.arpa` or `ip6.arpa` as an address or network.
 fn reversed(name: &str) -> Option<Place> {
     let (labels, radix, whole) = match name.strip_suffix(".in-addr.arpa") {
         Some(octets) => (octets, 10, 4),
@@ -237,12 +241,12 @@ fn reversed(name: &str) -> Option<Place> {
     Some(place(Ipv6Addr::from_bits(bits).into()))
 }
 
-/// Whether an address is used in many places, so that only a server nearby can name it (RFC 6303).
+/// Whether an address is not globally unique, so that only a local server can resolve it (RFC 6303).
 pub(crate) fn is_private(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => {
             let [first, second, ..] = ip.octets();
-            // The last is shared by the customers of providers, and of VPNs (RFC 6598).
+            // The last range is the shared address space used by carrier-grade NAT and VPNs (RFC 6598).
             ip.is_private()
                 || ip.is_loopback()
                 || ip.is_link_local()
@@ -259,7 +263,7 @@ pub(crate) fn is_private(ip: IpAddr) -> bool {
     }
 }
 
-/// Whether resolvers take this as a host name, or almost: many hosts have an underscore.
+/// Whether `name` is a valid hostname. Underscores are also accepted, because many hosts use them.
 pub(crate) fn is_host_name(name: &str) -> bool {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
     name.split('.')

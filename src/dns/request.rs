@@ -1,4 +1,4 @@
-//! A question to the server, and what the sender may get for it.
+//! Parsing of DNS queries, and the size limits for their responses.
 
 use super::{AMPLIFICATION_MAX, PACKET_BYTES_MAX, Source};
 use crate::util::lossless;
@@ -7,37 +7,37 @@ use crate::wire::dns::{
     kind,
 };
 
-/// Longest packet for a client that does not say what it takes, in bytes (RFC 1035, 2.3.4).
+/// Maximum UDP response size for a client without EDNS, in bytes (RFC 1035, section 2.3.4).
 const PLAIN_BYTES_MAX: usize = 512;
-/// Longest packet to a client of this machine, in bytes: the longest that UDP can carry.
+/// Maximum UDP response size for a local client, in bytes. This is the largest possible UDP payload.
 const LOCAL_BYTES_MAX: usize = 65_507;
-/// The record that tells what a side takes (EDNS, RFC 6891): its length in bytes.
+/// Size of the OPT record that advertises the UDP payload size (EDNS, RFC 6891), in bytes.
 const OPT_BYTES: usize = 11;
 
-/// Results of questions, as the header has them.
+/// Response codes (RCODE).
 pub(super) const NAME_ERROR: u16 = 3;
 const NOT_IMPLEMENTED: u16 = 4;
 pub(super) const REFUSED: u16 = 5;
 
-/// A message with one question.
+/// A query with a single question.
 #[derive(Debug)]
 pub(super) struct Request {
     id: u16,
     flags: u16,
     pub(super) question: Question,
-    /// The longest packet that the client takes, if it says so.
+    /// The client's advertised UDP payload size, if it uses EDNS.
     bytes_max: Option<u16>,
 }
 
 impl Request {
-    /// Reads a message. Returns `None` if it is an answer, or not readable: no reply is expected then.
+    /// Parses a query. Returns `None` for responses and malformed messages, which get no reply.
     pub(super) fn parse(message: &[u8]) -> Option<Self> {
         let (header, mut reader) = Reader::new(message)?;
         if header.flags & flag::RESPONSE != 0 || header.counts[0] != 1 {
             return None;
         }
         let question = reader.question()?;
-        // Nothing else stands between the question and what the client says about itself.
+        // In a query, the OPT record directly follows the question.
         let options = reader
             .record()
             .filter(|record| record.data.kind() == kind::OPT);
@@ -49,13 +49,13 @@ impl Request {
         })
     }
 
-    /// The name in lower case, with dots between its labels.
+    /// Returns the queried name in lowercase dotted form.
     pub(super) fn name(&self) -> String {
         let labels: Vec<&[u8]> = self.question.name.labels().collect();
         lossless::from_bytes(&labels.join(&b'.')).to_ascii_lowercase()
     }
 
-    /// Whether such questions are answered at all. Otherwise this is the result to send.
+    /// Checks that the opcode and class are supported, and otherwise returns the response code to send.
     pub(super) const fn check(&self) -> Result<(), u16> {
         match (self.flags & flag::OPCODE, self.question.class) {
             (0, INTERNET | ANY_CLASS) => Ok(()),
@@ -64,17 +64,17 @@ impl Request {
         }
     }
 
-    /// Whether records of this type are asked for.
+    /// Whether the query requests records of this type.
     pub(super) const fn wants(&self, kind: u16) -> bool {
         self.question.kind == kind || self.question.kind == kind::ANY
     }
 
-    /// Whether the sender wants what this server knows itself, and does not ask it to find out.
-    pub(super) const fn is_for_authority(&self) -> bool {
+    /// Whether the query is non-recursive, meaning that the sender treats this server as authoritative.
+    pub(super) const fn is_non_recursive(&self) -> bool {
         self.flags & flag::RECURSION_DESIRED == 0
     }
 
-    /// The longest answer, in bytes, to a message of this length.
+    /// Returns the maximum response size for a query of `bytes` bytes.
     pub(super) fn answer_bytes_max(&self, bytes: usize, source: Source) -> usize {
         let taken = self.bytes_max.map_or(PLAIN_BYTES_MAX, usize::from);
         let taken = taken.max(PLAIN_BYTES_MAX);
@@ -85,7 +85,7 @@ impl Request {
         }
     }
 
-    /// An answer without records, which [`end`](Self::end) completes.
+    /// Starts a response with no records. Complete it with [`end`](Self::end).
     pub(super) fn begin(&self, bytes_max: usize) -> Writer {
         let flags = flag::RESPONSE | self.flags & (flag::OPCODE | flag::RECURSION_DESIRED);
         let end = self.bytes_max.map_or(0, |_| OPT_BYTES);
@@ -94,7 +94,7 @@ impl Request {
         answer
     }
 
-    /// Says to clients with EDNS how long their packets may be.
+    /// Appends an OPT record that advertises our UDP payload size, if the client uses EDNS.
     pub(super) fn end(&self, answer: &mut Writer) {
         if self.bytes_max.is_some() {
             answer.raise_limit(OPT_BYTES);
@@ -105,5 +105,5 @@ impl Request {
     }
 }
 
-/// The name of the question, in an answer to it.
+/// A compression pointer to the question's name.
 pub(super) const ASKED: Owner<'static> = Owner::At(HEADER_BYTES as u16);

@@ -56,12 +56,12 @@ fn ask(members: &Fleet, name: &str, kind: TYPE, source: Source) -> Packet<'stati
     assert_eq!(
         answer.questions[0].qname.to_string(),
         name,
-        "letters keep their case"
+        "case is preserved"
     );
     answer
 }
 
-/// The answer as text: the records' data in order, or the reason why there are none.
+/// Formats a response as the sorted record data, or as the response code if there are no records.
 fn look_up(members: &Fleet, name: &str, kind: TYPE) -> String {
     let answer = ask(members, name, kind, Source::Stream);
     let refused = answer.rcode() == RCODE::Refused;
@@ -102,7 +102,7 @@ fn shown(data: &RData<'_>) -> String {
 }
 
 #[test]
-fn names_stand_for_living_members() {
+fn names_resolve_to_live_members() {
     let members = members();
     for (name, kind, expected) in [
         ("web1.node.serf", TYPE::A, "10.0.0.1"),
@@ -129,19 +129,19 @@ fn names_stand_for_living_members() {
         ),
         ("six.node.serf", TYPE::TXT, "dc=eu.west role=db"),
         ("_tcp.web.role.tag.serf", TYPE::A, "NoError"),
-        // The name exists, but has no such record: an address of the other family, a type that nobody uses, a branch.
+        // The name exists but has no such record: the other address family, an unused type, or an intermediate name.
         ("six.node.serf", TYPE::A, "NoError"),
         ("web1.node.serf", TYPE::MX, "NoError"),
         ("com.node.serf", TYPE::A, "NoError"),
         ("role.tag.serf", TYPE::A, "NoError"),
         ("serf", TYPE::A, "NoError"),
-        // There is nobody.
+        // No live member matches.
         ("gone.node.serf", TYPE::A, "NameError"),
         ("web.node.serf", TYPE::A, "NameError"),
         ("cache.role.tag.serf", TYPE::A, "NameError"),
         ("nosuch.tag.serf", TYPE::A, "NameError"),
         ("else.serf", TYPE::A, "NameError"),
-        // Others know.
+        // The name is outside our zones.
         ("example.com", TYPE::A, "Refused"),
         ("notserf", TYPE::A, "Refused"),
         ("in-addr.arpa", TYPE::PTR, "Refused"),
@@ -155,11 +155,11 @@ fn names_stand_for_living_members() {
 }
 
 #[test]
-fn a_delegated_network_has_names_for_members_alone() {
+fn reverse_lookups_resolve_only_members() {
     let members = members();
     let six = "6.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.d.f.ip6.arpa";
     let seven = six.replacen('6', "7", 1);
-    // Resolvers want no recursion from whom they delegated a network to, but some forward the questions as they got them.
+    // Resolvers send non-recursive queries to a delegated server, but some forward queries unchanged.
     for (name, kind, recursion, expected) in [
         ("1.0.0.10.in-addr.arpa", TYPE::PTR, false, "web1.node.serf"),
         ("1.0.0.10.in-addr.arpa", TYPE::PTR, true, "web1.node.serf"),
@@ -181,7 +181,7 @@ fn a_delegated_network_has_names_for_members_alone() {
             true,
             "NoError 0.0.10.in-addr.arpa",
         ),
-        // Resolvers feel their way from the network to the address (RFC 9156).
+        // With QNAME minimization, resolvers query each level between the network and the address (RFC 9156).
         (
             "0.10.in-addr.arpa",
             TYPE::A,
@@ -201,7 +201,7 @@ fn a_delegated_network_has_names_for_members_alone() {
             true,
             &format!("NoError {}", &six[4..]),
         ),
-        // Public addresses have names elsewhere, unless they were delegated.
+        // Public addresses are resolved elsewhere, unless they were delegated to this server.
         ("8.8.8.8.in-addr.arpa", TYPE::PTR, true, "Refused"),
         ("8.8.8.in-addr.arpa", TYPE::PTR, true, "Refused"),
         (
@@ -232,14 +232,14 @@ fn a_delegated_network_has_names_for_members_alone() {
 }
 
 #[test]
-fn services_have_the_ports_of_tags() {
+fn srv_records_take_ports_from_tags() {
     let members = members();
     for (name, expected) in [
         ("web.role.tag.serf", "web1.node.serf:80"),
         ("_admin._tcp.web1.node.serf", "web1.node.serf:8080"),
-        // It has a port for another service, so this one is none of its.
+        // The member has a port for another service, so it does not provide this service.
         ("_http._tcp.web.role.tag.serf", "NoError"),
-        // A tag that is no port is none.
+        // A tag that is not a valid port is ignored.
         ("Web2.example.com.node.serf", "NoError"),
     ] {
         assert_eq!(look_up(&members, name, TYPE::SRV), expected, "{name}");
@@ -252,9 +252,9 @@ fn services_have_the_ports_of_tags() {
     );
 }
 
-/// `etcd -discovery-srv` asks for the servers with encryption first.
+/// `etcd -discovery-srv` queries for the TLS service first.
 #[test]
-fn only_servers_of_a_service_are_found_by_its_name() {
+fn srv_lookup_returns_only_providers_of_the_service() {
     let etcd = [("port", "80"), ("port_etcd-server", "2380"), ("role", "db")];
     let (web, none) = ([("port", "80"), ("role", "db")], [("role", "db")]);
     let mut members = cluster([
@@ -276,9 +276,9 @@ fn only_servers_of_a_service_are_found_by_its_name() {
     assert_eq!(ask(&members, encrypted), "NoError");
 }
 
-/// Drivers of MongoDB refuse servers outside the domain that they asked for, and take its TXT records for settings.
+/// MongoDB drivers reject servers outside the queried domain, and interpret the domain's TXT records as settings.
 #[test]
-fn servers_have_names_in_the_domain_that_was_asked() {
+fn srv_targets_are_within_queried_domain() {
     let tags = [("role", "db"), ("port_mongodb", "27017")];
     let members = cluster([
         member("m1", "10.0.0.1", &tags),
@@ -300,7 +300,7 @@ fn servers_have_names_in_the_domain_that_was_asked() {
 }
 
 #[test]
-fn nobody_answers_for_a_name_that_differs_in_case_only() {
+fn names_differing_only_in_case_require_hex_form() {
     let mut members = members();
     members.put(member("WEB1", "10.6.6.6", &[]));
     assert_eq!(look_up(&members, "web1.node.serf", TYPE::A), "NoError");
@@ -314,7 +314,7 @@ fn nobody_answers_for_a_name_that_differs_in_case_only() {
     );
     members.put(member("web1", "10.0.0.1", &[]).with_status(MemberStatus::Failed));
     assert_eq!(look_up(&members, "web1.node.serf", TYPE::A), "NoError");
-    // Digits are never taken as they stand.
+    // A valid hex name is always decoded, never matched literally.
     members.put(member("0x73697", "10.6.6.6", &[]));
     members.put(member("0x736978", "10.6.6.6", &[]));
     assert_eq!(
@@ -324,7 +324,7 @@ fn nobody_answers_for_a_name_that_differs_in_case_only() {
 }
 
 #[test]
-fn an_answer_has_as_many_records_as_fit() {
+fn response_is_truncated_to_size_limit() {
     let many = (0..9000u32).map(|at| {
         member(
             &format!("m{at}"),
@@ -362,7 +362,7 @@ fn an_answer_has_as_many_records_as_fit() {
 }
 
 #[test]
-fn a_long_answer_has_the_same_records_each_time() {
+fn truncated_response_has_stable_record_set() {
     let web = |at: u8| {
         let tags = [("role", "web"), ("port", "80")];
         member(&format!("web{at}"), &format!("10.0.0.{at}"), &tags)
@@ -378,7 +378,7 @@ fn a_long_answer_has_the_same_records_each_time() {
         });
         let message = packet.build_bytes_vec().unwrap();
         let answer = dns.answer(&message, Source::Here, &members).unwrap();
-        // haproxy ignores the addresses after this record.
+        // The OPT record must be last, because HAProxy ignores any addresses after it.
         assert_eq!(answer[answer.len() - 11..][..3], [0, 0, 41]);
         let answer = Packet::parse(&answer).unwrap();
         let mut servers: Vec<String> = answer
@@ -400,7 +400,7 @@ fn a_long_answer_has_the_same_records_each_time() {
 }
 
 #[test]
-fn a_name_is_found_as_soon_as_it_is_known_and_at_little_cost() {
+fn name_index_tracks_membership_changes() {
     let mut members = cluster((0..2000).map(|at| member(&format!("M{at}"), "10.1.1.1", &[])));
     let mut dns = dns();
     let mut ask = |members: &Fleet, name: &str| {
@@ -411,7 +411,7 @@ fn a_name_is_found_as_soon_as_it_is_known_and_at_little_cost() {
         let found = found.map_or_else(|| format!("{:?}", answer.rcode()), |it| shown(&it.rdata));
         (found, dns.index.has_index())
     };
-    // The first question looks at all, the second makes the index.
+    // The first query scans all members, and the second builds the index.
     for round in 0..4 {
         for (name, expected) in [("m7.node.serf", "10.1.1.1"), ("x.node.serf", "NameError")] {
             let (found, has_index) = ask(&members, name);
@@ -429,7 +429,7 @@ fn a_name_is_found_as_soon_as_it_is_known_and_at_little_cost() {
         for (name, expected) in [
             ("X.node.serf", "10.1.1.2"),
             ("a.B.node.serf", "10.1.1.3"),
-            // There are names below it, and of these two neither is meant.
+            // The first name only has subdomains, and the second is ambiguous.
             ("b.node.serf", "NoError"),
             ("m7.node.serf", "NoError"),
             ("0x4d37.node.serf", "10.1.1.1"),
@@ -446,7 +446,7 @@ fn a_name_is_found_as_soon_as_it_is_known_and_at_little_cost() {
 }
 
 #[test]
-fn an_endless_name_is_not_answered() {
+fn overlong_query_name_is_ignored() {
     let members = members();
     let header = question("", TYPE::A.into()).build_bytes_vec().unwrap();
     for labels in [127, 128, 32_000] {
@@ -470,7 +470,7 @@ fn rare_records_are_found_among_many_members() {
 }
 
 #[test]
-fn other_requests_are_refused() {
+fn unsupported_dns_requests_are_rejected() {
     let members = members();
     let answer = |change: &dyn Fn(&mut Vec<u8>)| {
         let mut message = question("all.serf", TYPE::A.into())
@@ -481,7 +481,7 @@ fn other_requests_are_refused() {
         Some(Packet::parse(&answer).unwrap().rcode())
     };
     assert_eq!(answer(&|_| {}), Some(RCODE::NoError));
-    assert_eq!(answer(&|message| message[2] |= 0x80), None, "an answer");
+    assert_eq!(answer(&|message| message[2] |= 0x80), None, "a response");
     assert_eq!(
         answer(&|message| message[2] |= 5 << 3),
         Some(RCODE::NotImplemented)
@@ -489,7 +489,7 @@ fn other_requests_are_refused() {
     let chaos = |message: &mut Vec<u8>| *message.last_mut().unwrap() = 3;
     assert_eq!(answer(&chaos), Some(RCODE::Refused));
     assert_eq!(answer(&|message| message.truncate(20)), None);
-    // The library can't read a question of a type that it does not know, but the answer is right.
+    // `simple_dns` cannot parse a question of unknown type, so check the raw response.
     let mut message = question("all.serf", TYPE::A.into())
         .build_bytes_vec()
         .unwrap();

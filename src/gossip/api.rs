@@ -22,13 +22,13 @@ use super::membership::table::{LOCAL, Node};
 use super::timing::Timing;
 use crate::model::{GossipFigures, Histogram, NodeInfo, NodeName};
 
-/// What gossip holds now. An idle node has a few timers and nothing else.
+/// Current resource usage of the gossip layer. An idle node has only a few timers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GossipGauges {
-    /// Known nodes, this one included.
+    /// Known nodes, including the local node.
     pub nodes: usize,
-    /// Timers.
+    /// Pending timers.
     pub timers: usize,
     /// Open streams, incoming and outgoing.
     pub streams: usize,
@@ -38,7 +38,7 @@ pub struct GossipGauges {
     pub merges: usize,
     /// Joins in progress.
     pub joins: usize,
-    /// Addresses of these joins that are being tried.
+    /// Running attempts across all joins.
     pub join_attempts: usize,
     /// Broadcasts in all queues.
     pub broadcasts: usize,
@@ -46,7 +46,7 @@ pub struct GossipGauges {
     pub held_bytes: usize,
 }
 
-/// What the delegate asks for.
+/// Commands.
 impl Gossip {
     /// Broadcasts a user message of at most 65,507 bytes. Receivers reject a longer one.
     pub fn broadcast(
@@ -79,8 +79,10 @@ impl Gossip {
         self.dissemination.is_flushed(queue)
     }
 
-    /// Sends a user message to a node of this name and address: in a packet if it fits and may arrive, over a stream if
-    /// it does not fit or may get lost. Only members get streams, because any machine can ask for an answer to any address.
+    /// Sends a user message to the node with this name and address.
+    ///
+    /// The message goes in a packet if it fits, and over a stream if it is too large or the UDP path is unreliable. Streams are
+    /// opened only to members, because an untrusted peer can request a response to any address.
     pub fn send_user(&mut self, now: Instant, to: SocketAddr, name: &str, message: &[u8]) {
         self.cx.now = now;
         let is_large = self.cx.is_large(message);
@@ -96,8 +98,8 @@ impl Gossip {
         self.perform();
     }
 
-    /// Joins a cluster through the nodes at these addresses. Returns the number of the join. A [`GossipEvent::Joined`]
-    /// with this number follows, unless [`Self::cancel_join`] is called before.
+    /// Joins a cluster through the nodes at these addresses, and returns the join's ID. A [`GossipEvent::Joined`] with this ID
+    /// follows, unless [`Self::cancel_join`] is called first.
     pub fn join(&mut self, now: Instant, whose: JoinFor, addresses: &[String]) -> u64 {
         self.cx.now = now;
         let (cx, members) = (&mut self.cx, &self.members);
@@ -163,33 +165,33 @@ impl Gossip {
             .check_rival(&mut self.cx, &self.members, at, rival);
     }
 
-    /// Marks a node as verified: it has answered this one.
+    /// Marks a node as verified, because it has acked a ping.
     pub(crate) fn set_answered(&mut self, name: &str) {
         if let Some(name) = self.members.set_answered(name) {
             self.cx.emit(GossipEvent::Verified(name));
         }
     }
 
-    /// Remembers something about a node.
+    /// Adds a note about a node to the journal.
     pub(crate) fn remember(&mut self, now: Instant, name: &str, note: Note) {
         self.cx.now = now;
         self.cx.note(&self.members, name, note);
     }
 
-    /// Replaces the encryption keys. Its first key encrypts everything sent from now on.
+    /// Replaces the keyring. The new primary key encrypts all subsequent messages.
     pub fn set_keyring(&mut self, keyring: Keyring) {
         self.cx.envelope.set_keyring(keyring);
     }
 
-    /// Has the node of this name and address prove that it speaks now, because the delegate doubts that it sent a message.
-    /// [`GossipEvent::Proved`] with this number follows.
+    /// Sends a nonce challenge to the node with this name and address, because the delegate suspects that a message was
+    /// replayed. A [`GossipEvent::Proved`] with `number` follows.
     pub fn prove(&mut self, now: Instant, name: &str, at: SocketAddr, number: u32) {
         self.cx.now = now;
         proofs::prove_message(&mut self.cx, &self.members, (name, at), number);
         self.perform();
     }
 
-    /// Has a member prove that it speaks now, and compares states with it then.
+    /// Sends a nonce challenge to a member, followed by a push/pull.
     pub(crate) fn compare_proven(&mut self, now: Instant, name: &str) {
         self.cx.now = now;
         let (cx, members) = (&mut self.cx, &self.members);
@@ -233,31 +235,31 @@ impl Gossip {
         picked.map(|node| Arc::clone(&node.info)).collect()
     }
 
-    /// An unguessable number that never repeats after this node's memory was set back. Only the receiver of
-    /// a ping with it can answer.
+    /// Returns an unpredictable nonce that does not repeat after a virtual machine rollback. Only the receiver of a ping with
+    /// this nonce can ack it.
     pub fn unguessable(&mut self) -> u32 {
         self.cx.unguessable()
     }
 }
 
-/// What it knows.
+/// Accessors.
 impl Gossip {
     /// The address that this node advertises.
     pub fn advertise(&self) -> SocketAddr {
         self.members.advertise
     }
 
-    /// Number of active nodes, this one included.
+    /// Number of alive or suspect nodes, including the local node.
     pub const fn present(&self) -> usize {
         self.members.peers_active + 1
     }
 
-    /// Number of nodes that never answered this one, including those that are gone.
+    /// Number of unverified nodes, including those that failed or left.
     pub const fn unverified(&self) -> usize {
         self.members.nodes.unverified()
     }
 
-    /// Whether a node has ever answered this one.
+    /// Whether a node is verified, that is, has acked a ping from this node.
     pub fn has_answered(&self, name: &str) -> bool {
         self.members.has_answered(name)
     }
@@ -278,7 +280,7 @@ impl Gossip {
         self.members.nodes.unidentified()
     }
 
-    /// The node of this name, if it is alive according to others.
+    /// The member with this name, unless it has failed or left.
     pub fn living(&self, name: &str) -> Option<Arc<NodeInfo>> {
         let node = self.members.living(name)?;
         Some(Arc::clone(&node.info))
@@ -294,7 +296,7 @@ impl Gossip {
         self.reconnect.target_addr(name)
     }
 
-    /// The nodes that are suspected now, each with the names of those that suspect it.
+    /// The suspected members, each with the names of the nodes that suspect it.
     pub fn suspects(&self) -> impl Iterator<Item = (&str, &[Box<str>])> {
         self.suspicions.iter().filter_map(|(id, from)| {
             let node = self.members.get(id)?;
@@ -302,12 +304,12 @@ impl Gossip {
         })
     }
 
-    /// Describes each path from this node that is half broken, for people.
+    /// Human-readable descriptions of the partially broken paths from this node.
     pub fn broken_paths(&self) -> impl Iterator<Item = String> + '_ {
         self.paths.describe()
     }
 
-    /// What this node remembers of its members' troubles.
+    /// The diagnostic history of the members.
     pub(crate) const fn journal(&self) -> &Journal {
         &self.cx.journal
     }
@@ -318,12 +320,12 @@ impl Gossip {
         self.probes.isolation(now, patience)
     }
 
-    /// Whether packets reach this address only through other nodes.
+    /// Whether this address is reachable only through indirect probes.
     pub(crate) fn needs_detour(&self, addr: SocketAddr) -> bool {
         self.paths.needs_detour(addr)
     }
 
-    /// Whether packets from this address arrive, if packets to it get lost.
+    /// Whether packets from this address arrive; `None` unless packets to the address are being lost.
     pub(crate) fn hears(&self, addr: SocketAddr) -> Option<bool> {
         self.paths.hears(addr)
     }
@@ -348,12 +350,12 @@ impl Gossip {
         &self.cx.counters
     }
 
-    /// Round trips of probes that were answered directly.
+    /// Round-trip times of directly acked probes.
     pub const fn probe_round_trips(&self) -> &Histogram {
         self.probes.round_trips()
     }
 
-    /// Addresses whose packets and streams were refused, with the reasons.
+    /// Counts of rejected packets and streams, by source and reason.
     pub const fn refusals(&self) -> &Refusals {
         &self.cx.refusals
     }

@@ -13,14 +13,14 @@ use crate::model::{
     check_room, check_within,
 };
 
-/// Limits for nodes that have never answered this one.
+/// Limits on unverified nodes, which have never acked a ping from this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(not(feature = "internals"), non_exhaustive)]
 pub struct UnverifiedLimits {
-    /// Most unverified nodes. This must be larger than the cluster, because a node that joins has had no answers yet
-    /// from most of its members.
+    /// Maximum number of unverified nodes. This must exceed the cluster size, because most members are unverified right after a
+    /// join.
     pub count: usize,
-    /// Approximate size of all unverified nodes, in bytes.
+    /// Maximum total size of the unverified nodes, in bytes (approximate).
     pub bytes: usize,
 }
 
@@ -37,7 +37,7 @@ impl Default for UnverifiedLimits {
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct GossipConfig {
-    /// The gossip port of nodes whose messages don't contain one; 0 if it is that of this node.
+    /// The gossip port assumed when a message omits the port; 0 means this node's own port.
     pub default_port: u16,
     /// Label, encryption and compression of packets and streams.
     pub envelope: EnvelopeConfig,
@@ -46,22 +46,23 @@ pub struct GossipConfig {
     /// Addresses and host names through which this node finds its cluster. Each is retried with exponential backoff until it
     /// leads to a member, and again while this node is alone.
     pub seeds: Vec<String>,
-    /// How many nodes that never answered this one are kept.
+    /// Limits on nodes that have never acked a ping from this node.
     pub unverified: UnverifiedLimits,
     /// The budget from which the limits of streams, queues and tables are derived. Limits that have a field of their own, such as
     /// `unverified`, do not follow it; [`MemoryBudget`] has a method with a matching value for each.
     pub memory: MemoryBudget,
-    /// The networks of the cluster (memberlist's `CIDRsAllowed`); empty for all. Nodes elsewhere can't be members, and
-    /// what they send is refused.
+    /// Allowlist of networks (memberlist's `CIDRsAllowed`); empty allows all. Nodes outside these networks cannot become
+    /// members, and their traffic is rejected.
     pub allowed_cidrs: Vec<Cidr>,
-    /// Decides which nodes may be members; `None` for all.
+    /// Decides which nodes may become members; `None` admits all nodes.
     pub merge_delegate: Option<Arc<dyn MergeDelegate>>,
-    /// Shared by all nodes of this process, so that each description is stored once. `None` if there is only one.
+    /// An interner shared by all nodes in this process, so that each node description is stored once. `None` if the process runs
+    /// a single node.
     pub interner: Option<NodeInfoInterner>,
 }
 
 impl GossipConfig {
-    /// Checks this node, and every value that can be wrong by itself.
+    /// Validates the local node and the individual fields.
     pub(crate) fn check(&self, node: &NodeInfo) -> Result<(), InvalidField> {
         check_name("node.name", &node.name, NAME_BYTES_MAX)?;
         check_address("node.addr", node.socket_addr())?;
@@ -77,42 +78,43 @@ impl GossipConfig {
     }
 }
 
-/// Decides which nodes may be members (Serf's `MergeDelegate`, memberlist's `AliveDelegate`).
+/// Decides which nodes may become members (Serf's `MergeDelegate`, memberlist's `AliveDelegate`).
 ///
-/// It is called while gossip is handled, so it must answer at once, from what it knows. Give all nodes of a cluster the
-/// same rules: each decides for itself only, and others may still tell of a node that this one refuses.
+/// The delegate runs on the event loop and must not block. Use the same rules on all nodes of a cluster: each node decides only
+/// for itself, and other members may keep gossiping about a node that this node rejects.
 pub trait MergeDelegate: fmt::Debug + Send + Sync {
-    /// Whether this node may be a member. It is asked about each node that is new, that comes back, or whose tags,
-    /// address or versions have changed; not about the node that it runs on.
+    /// Decides whether `node` may be a member. Called for each remote node that joins, rejoins, or changes its tags, address or
+    /// protocol versions.
     ///
-    /// It is also asked about the active nodes that a node knows with which this one joins, whichever of the two began.
-    /// If one is refused, this node takes over none of them; its own join fails with the reason.
+    /// During a join in either direction, this method is also called for every live node in the peer's state. If any node is
+    /// rejected, the whole state is discarded, and an outbound join fails with the returned reason.
     ///
     /// # Errors
-    /// Why it may not, for people. Until it is accepted, this node behaves as if it had not heard of it, or of its change.
+    /// Returns a human-readable reason to reject the node. The new node or the change is ignored until a later call accepts it.
     fn notify_merge(&self, node: &NodeInfo) -> Result<(), String>;
 }
 
-/// Which nodes may be members: those in the allowed networks that the embedder does not refuse.
+/// Admission control: a member must be in an allowed network and be accepted by the merge delegate.
 ///
-/// A node that may not be a member is not believed to exist, whichever node tells of it. Packets and streams from other networks
-/// are refused as well, and none are opened to them; memberlist accepts them, except alive messages in packets. Source:
-/// hashicorp/memberlist, `config.go` (`IPAllowed`), `state.go` (`aliveNode`), `net.go` (`mergeRemoteState`);
+/// Claims about any other node are ignored, regardless of the sender. Packets and streams from other networks are rejected too,
+/// and no streams are opened to those networks; memberlist accepts such traffic, except for alive messages in packets.
+///
+/// Source: hashicorp/memberlist, `config.go` (`IPAllowed`), `state.go` (`aliveNode`), `net.go` (`mergeRemoteState`);
 /// hashicorp/serf, `serf/merge_delegate.go`.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Admission {
-    /// All networks are allowed if there is none.
+    /// An empty list allows all networks.
     pub(crate) allowed_cidrs: Vec<Cidr>,
     pub(crate) merge_delegate: Option<Arc<dyn MergeDelegate>>,
 }
 
 impl Admission {
-    /// Checks that an address is in an allowed network. The error is for people.
+    /// Checks that an address is in an allowed network. The error is human-readable.
     pub(crate) fn check_ip(&self, ip: IpAddr) -> Result<(), String> {
         check_allowed(&self.allowed_cidrs, ip)
     }
 
-    /// Asks the embedder about a node.
+    /// Consults the merge delegate about a node.
     pub(crate) fn check_node(&self, node: &NodeInfo) -> Result<(), String> {
         let delegate = self.merge_delegate.as_ref();
         delegate.map_or(Ok(()), |delegate| delegate.notify_merge(node))

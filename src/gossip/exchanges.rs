@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use log::{debug, error, warn};
 
-use super::action::{Broken, Exchange, JoinResult, Proof, Purpose, Received, Rejoin};
+use super::action::{Exchange, FailedStream, JoinResult, Proof, Purpose, Received, Rejoin};
 use super::anti_entropy::push_pull::{SHARED_BYTES_MAX, encode_state};
 use super::codec::message::{Ack, Message};
 use super::codec::stream::{PushPull, StreamMessage};
@@ -90,8 +90,8 @@ impl Gossip {
     }
 
     /// Handles a stream that ended before it served its purpose.
-    pub(super) fn handle_broken(&mut self, broken: Broken) {
-        let Broken {
+    pub(super) fn handle_broken(&mut self, broken: FailedStream) {
+        let FailedStream {
             stream,
             to,
             purpose,
@@ -166,9 +166,9 @@ impl Gossip {
             Exchange::First { .. } => self.push_pulls.handle_first_contact(),
             Exchange::Periodic(node) => {
                 error!("memberlist: Push/Pull with {node} failed: {error}");
-                self.push_pulls.handle_unasked();
+                self.push_pulls.handle_failed_pull();
             }
-            Exchange::Answer(from) => {
+            Exchange::Incoming(from) => {
                 error!("memberlist: Failed push/pull merge: {error} from={from}");
             }
         }
@@ -237,7 +237,7 @@ impl Gossip {
         for id in ids {
             if let Some((from, state)) = self.push_pulls.take_answered(id) {
                 self.streams.close(&mut self.cx, id);
-                self.start_merge(state, Exchange::Answer(from), None);
+                self.start_merge(state, Exchange::Incoming(from), None);
             }
         }
         self.perform();

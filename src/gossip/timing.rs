@@ -10,10 +10,11 @@ use super::membership::table::NodeId;
 use crate::model::{InvalidField, StreamId, check_within};
 use crate::util::timer_wheel::TimerWheel;
 
-/// Bounds of intervals and timeouts. The timer wheel counts milliseconds; a year times all multipliers is still a time.
+/// Bounds for intervals and timeouts. The timer wheel has millisecond resolution, and a year does not overflow when scaled by
+/// all multipliers.
 pub(crate) const TIME_MIN: Duration = Duration::from_millis(1);
 pub(crate) const TIME_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
-/// Highest multiplier, and most nodes that a gossip round or an indirect probe goes to.
+/// Upper bound for multipliers, and for the fan-out of gossip rounds and indirect probes.
 const FACTOR_MAX: u32 = 1000;
 /// Valid values of [`Timing::broadcast_rate`].
 const BROADCAST_RATES: RangeInclusive<usize> = 1024..=1024 * 1024 * 1024;
@@ -55,13 +56,13 @@ pub struct Timing {
     pub gossip_interval: Duration,
     /// Number of nodes that a gossip round is sent to.
     pub gossip_nodes: usize,
-    /// How long dead nodes are still told that they are dead, so that they can refute.
+    /// How long dead nodes keep receiving gossip, so that they can refute.
     pub gossip_to_the_dead: Duration,
     /// Time between push/pulls, in a small cluster.
     pub push_pull_interval: Duration,
     /// How long a stream may make no progress. A stream that transfers at least 1 KiB per second does not time out.
     pub stream_timeout: Duration,
-    /// The health score stays below this.
+    /// Exclusive upper bound of the health score.
     pub awareness_max: u32,
     /// Longest time between two attempts of the whole cluster to reach a failed member or a seed. The attempts back off
     /// exponentially from `probe_interval` to this value.
@@ -145,7 +146,7 @@ impl Timing {
         ..Self::LAN
     };
 
-    /// Checks that a node can work with these values.
+    /// Validates the values.
     pub(crate) fn check(&self) -> Result<(), InvalidField> {
         for (field, time) in [
             ("timing.probe_interval", self.probe_interval),
@@ -253,7 +254,8 @@ pub(crate) enum Timer {
     PushPull,
     /// End a suspicion.
     Suspicion(NodeId),
-    /// This node has another address: be alive once more at the former one, leave it, and then return, for nodes that need that.
+    /// The steps of an address change for Serf agents: claim to be alive at the former address, leave, and rejoin at the new
+    /// address.
     ClaimFormer,
     LeaveFormer,
     ReturnFromFormer,
@@ -268,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_grow_with_the_cluster_as_memberlists_do() {
+    fn timing_scales_with_cluster_size_like_memberlist() {
         let lan = Timing::LAN;
         for (nodes, suspicion, retransmits, push_pull) in [
             (1, 4_000, 4, 30),
@@ -291,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn the_documentation_has_the_values_of_the_profiles() {
+    fn documented_profiles_match_constants() {
         let profiles = [
             Timing::LAN,
             Timing::WAN,
@@ -320,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn times_of_days_are_valid_and_times_of_years_are_not() {
+    fn intervals_above_one_year_are_rejected() {
         for (days, is_valid) in [(1, true), (365, true), (366, false)] {
             let timing = Timing {
                 push_pull_interval: Duration::from_secs(days * 24 * 60 * 60),

@@ -1,4 +1,4 @@
-//! Handles the requests of each endpoint.
+//! Request handlers for the HTTP endpoints.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use super::response::{Response, bad, media, push_stream_head};
 use super::router::Endpoint;
 use super::streams::{FILTERS_MAX, Stream};
 use super::view::{Member, MetricsObject, Text, page, with_payload};
-use super::{Doing, HttpServer, Request, SIGN_OF_LIFE, lists, waits};
+use super::{ActiveResponse, HttpServer, Request, SSE_HEARTBEAT, lists, waits};
 use crate::cluster::Cluster;
 use crate::model::{
     ClusterError, EventFilter, KeyOperation, Operation, Outcome, QueryRequest, Tags,
@@ -18,12 +18,12 @@ use crate::model::{
 use crate::sessions::{Pause, RequestId, SECTIONS, SessionId, Sessions};
 use crate::util::lossless;
 
-/// The part of an encryption key that is shown, in characters of base64.
+/// Length of the encryption key prefix that is shown, in base64 characters.
 const KEY_CHARS_SHOWN: usize = 4;
 
 impl HttpServer {
-    /// Carries out a request. Returns the answer, if there is one now: operations and queries are answered at their end, and
-    /// streams go on.
+    /// Executes a request. Returns the response if it is available immediately. Operations and queries respond on completion,
+    /// and lists and streams are sent incrementally.
     pub(super) fn carry_out<C: Cluster>(
         &mut self,
         sessions: &mut Sessions,
@@ -56,7 +56,7 @@ impl HttpServer {
                     return Err(bad(format!("dc is not a filter; use tag=dc={dc}")));
                 }
                 let request = queries::request(argument, body, parameters)?;
-                // Whether the client wants each answer at once, as an event.
+                // Whether the client wants each response streamed as a server-sent event.
                 let as_they_come = head
                     .headers
                     .all("accept")
@@ -87,7 +87,7 @@ impl HttpServer {
                 let filter = lists::filter(listing, parameters)?;
                 let parts = lists::Parts::new(sessions.now(), listing, parameters, index);
                 if let Some(conversation) = self.conversations.get_mut(&id) {
-                    conversation.doing = Doing::List(Box::new(parts));
+                    conversation.doing = ActiveResponse::List(Box::new(parts));
                 }
                 sessions.begin_list(cluster, asker, &asked, filter);
                 self.send_list(sessions, cluster, id);
@@ -129,26 +129,26 @@ impl HttpServer {
         asked.map_err(|error| failed(&error))?;
         let connections = &mut sessions.connections;
         if as_they_come {
-            connections.pause(id, Pause::Query, SIGN_OF_LIFE);
+            connections.pause(id, Pause::Query, SSE_HEARTBEAT);
             connections.append(id, push_stream_head);
         } else {
             connections.pause(id, Pause::Query, b"");
         }
         if let Some(conversation) = self.conversations.get_mut(&id) {
-            conversation.doing = Doing::Query(replies);
+            conversation.doing = ActiveResponse::Query(replies);
         }
         Ok(())
     }
 }
 
-/// The answer at the end of an operation.
+/// Returns the response for a completed operation.
 pub(super) fn response_to(outcome: &Outcome) -> Response {
     match outcome {
         Outcome::Done(Ok(())) | Outcome::Left => Response::empty("200 OK"),
         Outcome::Done(Err(error)) => failed(error),
         Outcome::Keys { report, .. } => {
-            // How many nodes have each key, and encrypt with it. A browser needs no whole keys: their beginnings tell them
-            // apart.
+            // Report how many nodes have each key and use it as their primary key. Only a prefix of each key is exposed, which
+            // is enough to tell the keys apart.
             let beginnings = |keys: &[(String, u64)]| -> BTreeMap<String, u64> {
                 let shown = |key: &str| key.chars().take(KEY_CHARS_SHOWN).chain(['…']).collect();
                 keys.iter()
@@ -169,7 +169,7 @@ pub(super) fn response_to(outcome: &Outcome) -> Response {
     }
 }
 
-/// The answer for an error of the cluster.
+/// Maps a cluster error to an HTTP error response.
 fn failed(error: &ClusterError) -> Response {
     let status = match error {
         ClusterError::EventTooLarge(_)
@@ -196,7 +196,7 @@ fn prometheus<C: Cluster>(sessions: &mut Sessions, cluster: &C) -> Response {
     Response::new("200 OK", media::METRICS, sessions.metrics(cluster))
 }
 
-/// The metrics in the form that the request chooses.
+/// Returns the metrics in the requested format.
 fn metrics<C: Cluster>(
     sessions: &mut Sessions,
     cluster: &C,
@@ -213,7 +213,8 @@ fn metrics<C: Cluster>(
     }
 }
 
-/// This node: configuration, member, coordinate and counters. Consul's clients look for some names in the configuration.
+/// Describes the local node: its configuration, member entry, coordinate and statistics. A few fields that Consul clients expect
+/// are added to the configuration.
 fn this<C: Cluster>(sessions: &Sessions, cluster: &C) -> Response {
     let text = sessions.owner.configuration.as_deref();
     let config = text.and_then(|text| serde_json::from_str(text).ok());
@@ -258,7 +259,7 @@ fn fire_event<C: Cluster>(
     Ok(Response::json(&with_payload(fired, payload)))
 }
 
-/// This node's tags after changes: an object of texts, in which `null` removes a tag (RFC 7396).
+/// Applies a JSON merge patch (RFC 7396) to the tags. The patch is an object of strings, in which `null` removes a tag.
 fn changed_tags(tags: &Tags, body: &[u8]) -> Result<Tags, Response> {
     let changes: BTreeMap<String, Option<String>> =
         serde_json::from_slice(body).map_err(|error| {
@@ -280,7 +281,7 @@ fn changed_tags(tags: &Tags, body: &[u8]) -> Result<Tags, Response> {
     Ok(tags.changed(removed.map(|(tag, _)| &**tag), set))
 }
 
-/// The filters of `?event=member-join&event=user:deploy`, or of a comma-separated list as over RPC.
+/// Parses event filters from repeated parameters (`?event=member-join&event=user:deploy`) or a comma-separated list, as in RPC.
 fn filters(parameters: &Fields) -> Result<Vec<EventFilter>, Response> {
     let lists: Vec<&str> = parameters.all("event").collect();
     let filters = EventFilter::parse_list(&lists.join(","));
@@ -293,12 +294,13 @@ fn filters(parameters: &Fields) -> Result<Vec<EventFilter>, Response> {
     Ok(filters)
 }
 
-/// The folder in which a proxy serves this server, with its last slash; empty if the proxy doesn't name it. A browser that has asked
-/// for `/serf`, without a slash, would look for a relative path outside.
+/// Returns the path prefix under which a reverse proxy serves this server, with a trailing slash, or an empty string if the
+/// proxy does not report one. Without the prefix, a browser that requested `/serf` would resolve a relative redirect outside of
+/// that path.
 fn folder(headers: &Fields) -> String {
     let prefix = headers.get("x-forwarded-prefix").unwrap_or_default();
     let is_plain = |char: char| char.is_ascii_alphanumeric() || "/-._~".contains(char);
-    // Two slashes would lead to another server.
+    // A prefix that starts with two slashes would redirect to another host.
     if prefix.starts_with('/') && !prefix.starts_with("//") && prefix.chars().all(is_plain) {
         return format!("{}/", prefix.trim_end_matches('/'));
     }

@@ -1,12 +1,12 @@
-//! What the server remembers: recent events for all streams, and figures of the past for the curves of the status page.
+//! Retained history: recent events for event streams, and past statistics for the charts on the status page.
 //!
-//! Each event is formatted once and stored in a log of bounded size. A stream is a position in that log; data are
-//! copied for a client when it has room for them. So a stalled client costs nothing, and a client that reconnects
-//! continues where it was. If events that it has not seen are gone, it is told how many.
+//! Each event is formatted once and stored in a size-limited log. A stream is a cursor into that log, and data is copied only
+//! when the client is ready for it. A stalled client therefore needs no growing queue, and a client that reconnects resumes
+//! where it left off. If events were evicted before a client saw them, the client is told how many it missed.
 //!
-//! There is a fixed number of samples of the figures, from the start of this server on. The older they are, the farther
-//! they lie apart, so that an hour and a year are both covered. They are taken when the loop is awake anyway: a node at
-//! rest is not woken for them.
+//! Statistics are kept as a fixed number of samples that span the server's entire uptime. Older samples are progressively
+//! thinned out, so both the last hour and the last year are covered. Samples are taken only when the event loop is awake anyway,
+//! so they never wake an idle node.
 
 use std::collections::VecDeque;
 use std::io::Write as _;
@@ -19,11 +19,11 @@ use crate::cluster::Cluster;
 use crate::model::{Event, EventFilter, MemberEvent, StatValue};
 use crate::sessions::Sessions;
 
-/// Size of the stored events, in bytes.
+/// Maximum total size of the stored events, in bytes.
 const KEPT_BYTES_MAX: usize = 1024 * 1024;
-/// Largest number of members in one record. When a whole cluster joins at once, several records follow each other.
+/// Maximum number of members per record. A larger event, as when a whole cluster joins, is split across several records.
 const MEMBERS_PER_RECORD: usize = 16;
-/// Most filters that are compared with events at once.
+/// Maximum number of filter comparisons per read.
 const COMPARED_MAX: usize = 8 * 1024;
 
 #[derive(Debug)]
@@ -36,10 +36,10 @@ struct Record {
 /// Recent events, numbered from 1.
 #[derive(Debug)]
 pub(super) struct EventLog {
-    /// Distinguishes the event IDs of this run from those of others.
+    /// Distinguishes this run's event IDs from those of earlier runs.
     run: u32,
     records: VecDeque<Record>,
-    /// Number of the oldest stored event.
+    /// Sequence number of the oldest stored event.
     first: u64,
     bytes: usize,
 }
@@ -54,17 +54,17 @@ impl EventLog {
         }
     }
 
-    /// Number of the oldest stored event.
+    /// Sequence number of the oldest stored event.
     pub(super) const fn oldest(&self) -> u64 {
         self.first
     }
 
-    /// Number of the next event that happens.
+    /// Sequence number that the next event will get.
     pub(super) fn next(&self) -> u64 {
         self.first + self.records.len() as u64
     }
 
-    /// Stores an event that happened `at` seconds after the start.
+    /// Stores an event that occurred `at` seconds after startup.
     pub(super) fn add(&mut self, at: f64, event: &Event) {
         #[derive(Serialize)]
         #[serde(rename_all = "PascalCase")]
@@ -105,7 +105,7 @@ impl EventLog {
 
     fn push(&mut self, topic: EventFilter, kind: &str, event: &impl Serialize) {
         let mut text = Vec::new();
-        // Writing to a vector can't fail.
+        // Writing to a `Vec` cannot fail.
         let _ = writeln!(text, "id: {}-{}", self.run, self.next());
         push_event(&mut text, kind, event);
         self.bytes += text.len();
@@ -119,8 +119,8 @@ impl EventLog {
         }
     }
 
-    /// Number of the event after the one with this ID. 0 if the ID is of another run, for which the number of missed events
-    /// is unknown.
+    /// Returns the sequence number that follows the event with the given ID. Returns 0 for an ID from another run, for which the
+    /// number of missed events is unknown.
     pub(super) fn after(&self, id: &str) -> u64 {
         let number = |(run, number): (&str, &str)| {
             let of_this_run = run.parse() == Ok(self.run);
@@ -130,7 +130,7 @@ impl EventLog {
         number.map_or(0, |number| number.saturating_add(1).min(self.next()))
     }
 
-    /// The topics of the events from this one on.
+    /// Returns the topics of the events starting at `from`.
     pub(super) fn topics(&self, from: u64) -> impl Iterator<Item = &EventFilter> {
         self.since(from).map(|record| &record.topic)
     }
@@ -140,8 +140,8 @@ impl EventLog {
         self.records.iter().skip(skipped)
     }
 
-    /// Appends the events from this one on that match one of the filters, until these are `most` bytes or slightly more.
-    /// Returns the number of the next event to look at.
+    /// Appends the events starting at `from` that match any of `filters`, until `out` reaches `most` bytes. Returns the sequence
+    /// number of the next event to examine.
     pub(super) fn read(
         &self,
         filters: &[EventFilter],
@@ -151,7 +151,7 @@ impl EventLog {
     ) -> u64 {
         let (mut next, mut compared) = (from.max(self.first), 0);
         if from < next {
-            // After an ID of another run the number of missed events is unknown.
+            // For an ID from another run, the number of missed events is unknown.
             let missed = (from > 0).then(|| next - from);
             push_event(out, "gap", &json!({ "Missed": missed }));
         }
@@ -163,7 +163,7 @@ impl EventLog {
             compared += filters.len();
             if filters
                 .iter()
-                .any(|filter| lets_pass(filter, &record.topic))
+                .any(|filter| filter_matches_topic(filter, &record.topic))
             {
                 out.extend_from_slice(&record.text);
             }
@@ -172,16 +172,16 @@ impl EventLog {
     }
 }
 
-/// Appends an event in the form of server-sent events.
+/// Appends a server-sent event.
 pub(super) fn push_event(out: &mut Vec<u8>, kind: &str, data: &impl Serialize) {
-    // Writing to a vector can't fail. JSON contains no line ends of its own.
+    // Writing to a `Vec` cannot fail. Compact JSON contains no newlines, so it fits on one `data` line.
     let _ = write!(out, "event: {kind}\ndata: ");
     let _ = serde_json::to_writer(&mut *out, data);
     out.extend_from_slice(b"\n\n");
 }
 
 /// Whether a filter matches the events of a topic.
-fn lets_pass(filter: &EventFilter, topic: &EventFilter) -> bool {
+fn filter_matches_topic(filter: &EventFilter, topic: &EventFilter) -> bool {
     match (filter, topic) {
         (EventFilter::All, _)
         | (EventFilter::User(None), EventFilter::User(_))
@@ -191,11 +191,11 @@ fn lets_pass(filter: &EventFilter, topic: &EventFilter) -> bool {
     }
 }
 
-/// Largest number of samples, of 96 bytes each.
+/// Maximum number of samples, each of which takes 96 bytes.
 const SAMPLES_MAX: usize = 128;
-/// Shortest time between two samples, in seconds.
+/// Minimum interval between samples, in seconds.
 const INTERVAL: f64 = 5.0;
-/// The figures, by their keys in the sections `gossip`, `serf` and `rpc` of `stats`.
+/// Keys of the sampled values in the `gossip`, `serf` and `rpc` sections of `stats`.
 const KEYS: [&str; 11] = [
     "packets_in",
     "packets_out",
@@ -210,7 +210,7 @@ const KEYS: [&str; 11] = [
     "requests",
 ];
 
-/// The time in seconds since the start, and the figures of then.
+/// A timestamp in seconds since startup, and the values at that time.
 type Sample = (f64, [u64; KEYS.len()]);
 
 /// The samples, oldest first.
@@ -227,7 +227,7 @@ impl History {
 
     fn add(&mut self, sample: Sample) {
         if self.0.len() == SAMPLES_MAX {
-            // The one whose neighbours are closest, for its age, is missed least.
+            // Evict the sample whose neighbors are closest together relative to its age, which loses the least detail.
             let gap = |index: &usize| match self.0.get(index - 1..index + 2) {
                 Some([(before, _), (at, _), (after, _)]) => (after - before) / (sample.0 - at),
                 _ => f64::INFINITY,
@@ -238,7 +238,7 @@ impl History {
         self.0.push(sample);
     }
 
-    /// All samples, and the present figures.
+    /// Returns all samples and the current values.
     pub(super) fn past<C: Cluster>(&self, at: f64, sessions: &Sessions, cluster: &C) -> Value {
         json!({"Keys": KEYS, "Samples": self.0, "Now": sample(at, sessions, cluster)})
     }
@@ -265,13 +265,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_hour_and_a_year_are_covered() {
+    fn samples_cover_last_hour_and_last_year() {
         let mut history = History::default();
         let year = 365.0 * 86_400.0;
         let mut at = 0.0;
         while at < year {
             history.add((at, Default::default()));
-            // Every five seconds would take long.
+            // Sampling the whole year every five seconds would make the test too slow.
             at += if at < year - 86_400.0 {
                 300.0
             } else {

@@ -1,4 +1,4 @@
-//! Answers that list members, which can have megabytes: see [`lists`](crate::sessions::lists).
+//! Member list responses, which can be several megabytes and are therefore streamed. See [`lists`](crate::sessions::lists).
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -10,10 +10,10 @@ use serde_json::json;
 
 use super::queries::tag_filters;
 use super::request::Fields;
-use super::response::{Form, Response, bad, push_list_head};
+use super::response::{Response, ResponseOptions, bad, push_list_head};
 use super::router::Listing;
 use super::view::{Member, NodeCoordinate, Text};
-use super::{Conversation, Doing, HttpServer};
+use super::{ActiveResponse, HttpServer, HttpSession};
 use crate::cluster::Cluster;
 use crate::model;
 use crate::sessions::filter::{MemberFilter, port_of};
@@ -30,12 +30,12 @@ impl Listing {
     }
 }
 
-/// What identifies a list. Some also show times, so that others can get them only within the same second.
+/// Returns the cache key for a list. Some lists include elapsed times, so a cached list is shared only within the same second.
 pub(super) fn asked(target: &str, seconds: f64) -> Vec<u8> {
     format!("{target} {}", seconds as u64).into_bytes()
 }
 
-/// The members that a request wants to have listed, if not all.
+/// Returns the member filter for a request, or `None` to list all members.
 pub(super) fn filter(
     listing: Listing,
     parameters: &Fields,
@@ -63,18 +63,18 @@ fn member_filter(parameters: &Fields, default_status: &str) -> Result<MemberFilt
     MemberFilter::compile(&request).map_err(|error| bad(error.to_string()))
 }
 
-/// The tag that has the ports of targets.
+/// Returns the name of the tag that holds a target's port.
 fn port_tag(parameters: &Fields) -> &str {
     parameters.get("port").unwrap_or("port")
 }
 
-/// A list that a client is being sent, in JSON. If it has several parts, each is a chunk (RFC 9112, 7.1), unless the end of the
-/// connection ends the answer.
+/// A JSON list that is being sent to a client. A multipart list uses chunked encoding (RFC 9112, section 7.1), unless the
+/// response is delimited by closing the connection.
 #[derive(Debug)]
 pub(super) struct Parts {
     listing: Listing,
     port_tag: String,
-    /// The time for which it tells how long members have had their status.
+    /// The reference time for reporting how long members have had their status.
     at: Instant,
     /// See [`waits`](super::waits).
     index: u64,
@@ -92,7 +92,7 @@ impl Parts {
         }
     }
 
-    /// Writes a part.
+    /// Encodes one part of the list.
     fn write(
         &self,
         cluster: &dyn Cluster,
@@ -125,7 +125,7 @@ impl Parts {
                 let node = NodeCoordinate {
                     node: Text(&member.name),
                     segment: "",
-                    // It may have gone since it was selected.
+                    // The coordinate may have been removed since the member was selected.
                     coord: cluster.coordinate(&member.name),
                 };
                 push(out, &node);
@@ -137,8 +137,14 @@ impl Parts {
         }
     }
 
-    /// Sends a part.
-    fn send(&mut self, connections: &mut Connections, id: SessionId, form: Form, part: &ListPart) {
+    /// Queues one part with its HTTP framing.
+    fn send(
+        &mut self,
+        connections: &mut Connections,
+        id: SessionId,
+        form: ResponseOptions,
+        part: &ListPart,
+    ) {
         let ListPart {
             bytes,
             is_first,
@@ -153,7 +159,7 @@ impl Parts {
             let is_chunk = self.in_chunks && !bytes.is_empty();
             if is_chunk {
                 let size = bytes.len();
-                // Writing to a vector can't fail.
+                // Writing to a `Vec` cannot fail.
                 let _ = connections.append(id, |out| write!(out, "{size:x}\r\n"));
             }
             connections.append_part(id, bytes);
@@ -171,17 +177,17 @@ impl Parts {
 }
 
 impl HttpServer {
-    /// Sends a client more of its list.
+    /// Sends as many parts of a client's list as are currently available.
     pub(crate) fn send_list(
         &mut self,
         sessions: &mut Sessions,
         cluster: &dyn Cluster,
         id: SessionId,
     ) {
-        let Some(Conversation { doing, form, .. }) = self.conversations.get_mut(&id) else {
+        let Some(HttpSession { doing, form, .. }) = self.conversations.get_mut(&id) else {
             return;
         };
-        let Doing::List(parts) = doing else {
+        let ActiveResponse::List(parts) = doing else {
             return;
         };
         while let Some(part) = sessions.next_part(cluster, id, |members, from, out| {
@@ -196,7 +202,7 @@ impl HttpServer {
             }
         }
         if sessions.lists.asker(id).is_none() {
-            *doing = Doing::Nothing;
+            *doing = ActiveResponse::Nothing;
         }
     }
 }
@@ -219,6 +225,6 @@ fn target(member: &model::Member, port: u16) -> serde_json::Value {
 }
 
 fn push(out: &mut Vec<u8>, item: &impl Serialize) {
-    // Writing to a vector can't fail.
+    // Writing to a `Vec` cannot fail.
     let _ = serde_json::to_writer(out, item);
 }

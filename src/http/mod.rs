@@ -1,21 +1,20 @@
-//! The agent over HTTP, for curl, dashboards and browsers.
+//! The agent's HTTP API, for curl, dashboards and browsers.
 //!
-//! Paths, methods and names of fields follow Consul's agent where it has an equivalent, so that existing clients and
-//! habits work. Events and answers to queries are server-sent events. All answers except pages are JSON, and errors say
-//! what to do. `dist/openapi.yaml` describes the API.
+//! Paths, methods and field names follow Consul's agent API wherever there is an equivalent, so that existing clients and
+//! knowledge carry over. Events and query responses are streamed as server-sent events. All other responses except pages are
+//! JSON, and error messages suggest a fix. `dist/openapi.yaml` specifies the API.
 //!
-//! [`HttpServer`] is the whole server without its sockets. Like every protocol core it does no I/O and reads no clock. Its
-//! clients are among the [`Sessions`], which accept them, hold what waits for them, and know their operations and queries.
-//! [`HttpServer`] owns what is HTTP's: requests that are arriving, and recent events. It gets the cluster and the
-//! [`Sessions`] as arguments.
+//! [`HttpServer`] is a sans-I/O protocol core that never reads the clock. Its clients are part of the shared [`Sessions`], which
+//! accept connections, buffer output, and track operations and queries. [`HttpServer`] owns only HTTP-specific state, such as
+//! partially received requests and recent events, and takes the cluster and the [`Sessions`] as arguments.
 //!
-//! Sources: RFC 9110 (semantics), RFC 9112 (the wire), the living standards of HTML (server-sent events) and Fetch.
+//! Sources: RFC 9110 (HTTP semantics), RFC 9112 (HTTP/1.1), and the HTML (server-sent events) and Fetch living standards.
 //!
 //! Invariants:
-//! - Each request of a client gets one answer, in the order of the requests. While one takes time, later ones wait.
-//! - A client that is gone leaves no state behind.
-//! - What waits for clients counts against [`rpc::Config::memory_bytes_max`](crate::rpc::Config). Beyond it, clients that
-//!   don't read are closed.
+//! - Each request gets exactly one response, in request order. A pending request blocks the client's later requests.
+//! - All of a client's state is removed when it disconnects.
+//! - Buffered output counts against [`rpc::Config::memory_bytes_max`](crate::rpc::Config). Beyond that limit, clients that are
+//!   not reading are closed.
 
 mod dispatch;
 mod history;
@@ -39,40 +38,40 @@ use self::history::{EventLog, History, push_event};
 use self::lists::Parts;
 use self::queries::QueryReplies;
 use self::request::{Head, Parsed, Parser};
-use self::response::{Form, Response, push_stream_head};
+use self::response::{Response, ResponseOptions, push_stream_head};
 use self::router::{Endpoint, Route, route};
 use self::streams::{Stream, Streams};
-use self::waits::{Wait, Waits};
+use self::waits::{BlockingQueries, Wait};
 use crate::cluster::{Cluster, Output};
 use crate::model::{Event, InvalidField};
 use crate::sessions::{Pause, QUICK_BYTES_MAX, SessionId, Sessions};
 
-/// What a quiet stream is sent now and then, so that no proxy or router between takes it for dead.
-const SIGN_OF_LIFE: &[u8] = b":\n\n";
+/// A comment line sent periodically on idle streams, so that proxies and routers do not drop the connection.
+const SSE_HEARTBEAT: &[u8] = b":\n\n";
 
-/// Settings of the server.
+/// Configuration for the HTTP server.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct Config {
-    /// Names under which browsers may address this server, besides its IP addresses and `localhost`.
+    /// Hostnames that browsers may use for this server, in addition to IP addresses and `localhost`.
     pub host_names: Vec<String>,
-    /// Names under which a proxy serves the status page, at any port.
+    /// Hostnames under which a reverse proxy serves the status page, on any port.
     pub allowed_names: Vec<String>,
-    /// A number that differs between runs of this node, with high probability. It is part of the event IDs.
+    /// A number that differs between runs of this node with high probability. It is included in event IDs.
     pub run: u32,
 }
 
-/// A request whose body has not arrived completely.
+/// A request whose head has been parsed, but which has not been executed yet.
 #[derive(Debug)]
 struct Request {
     head: Head,
     route: Route,
-    /// The change for which it waits.
+    /// The parameters of a blocking query, if this is one.
     wait: Option<Wait>,
 }
 
 impl Request {
-    /// Whether the answer may take long, apart from the body: it needs expressions, or a look at all members.
+    /// Whether the request is expensive regardless of its body, because it uses regular expressions or scans all members.
     fn may_take_long(&self) -> bool {
         let parameters = &self.route.parameters;
         match self.route.endpoint {
@@ -87,9 +86,9 @@ impl Request {
     }
 }
 
-/// What a client waits for besides operations.
+/// The long-running response that a client is receiving, other than for an operation.
 #[derive(Debug, Default)]
-enum Doing {
+enum ActiveResponse {
     #[default]
     Nothing,
     Query(QueryReplies),
@@ -97,33 +96,33 @@ enum Doing {
     Stream(Stream),
 }
 
-/// What is HTTP's about a client.
+/// HTTP-specific state of a client.
 #[derive(Debug, Default)]
-struct Conversation {
+struct HttpSession {
     parser: Parser,
-    /// The request whose body is arriving.
+    /// The request whose body is being received.
     request: Option<Box<Request>>,
-    /// The form of the answer to the current request.
-    form: Form,
-    doing: Doing,
+    /// How to frame the response to the current request.
+    form: ResponseOptions,
+    doing: ActiveResponse,
 }
 
-/// The HTTP server without its sockets.
+/// A sans-I/O HTTP server.
 pub struct HttpServer {
     config: Config,
     started: Instant,
     events: EventLog,
     history: History,
-    conversations: HashMap<SessionId, Conversation>,
+    conversations: HashMap<SessionId, HttpSession>,
     streams: Streams,
-    waits: Waits,
+    waits: BlockingQueries,
 }
 
 impl HttpServer {
-    /// A server without clients.
+    /// Creates a server with no clients.
     ///
     /// # Errors
-    /// The field of the configuration with which it cannot work.
+    /// Returns the offending field if the configuration is invalid.
     pub fn new(now: Instant, config: Config) -> Result<Self, InvalidField> {
         for (field, names) in [
             ("host_names", &config.host_names),
@@ -140,14 +139,15 @@ impl HttpServer {
             started: now,
             conversations: HashMap::new(),
             streams: Streams::default(),
-            waits: Waits::default(),
+            waits: BlockingQueries::default(),
         })
     }
 
-    /// Sends a client the next events, if it has a stream. Returns whether it has one: then it has no more requests.
+    /// Sends the next events if the client has a stream. Returns whether it has one, in which case no further requests are
+    /// processed.
     pub(crate) fn feed(&mut self, sessions: &mut Sessions, id: SessionId) -> bool {
         if let Some(conversation) = self.conversations.get_mut(&id)
-            && let Doing::Stream(stream) = &mut conversation.doing
+            && let ActiveResponse::Stream(stream) = &mut conversation.doing
         {
             self.streams.feed(&self.events, sessions, id, stream);
             return true;
@@ -155,28 +155,27 @@ impl HttpServer {
         false
     }
 
-    /// Memory of a client's request that is arriving, in bytes.
+    /// Returns the memory used by a client's partially received request, in bytes.
     pub(crate) fn request_bytes(&self, id: SessionId) -> usize {
         let conversation = self.conversations.get(&id);
         conversation.map_or(0, |conversation| conversation.parser.body_bytes())
     }
 
-    /// Forgets a client that is gone.
+    /// Removes the state of a disconnected client.
     pub fn handle_gone(&mut self, sessions: &mut Sessions, id: SessionId) {
         self.waits.remove(id);
         let conversation = self.conversations.remove(&id);
         match conversation.map(|conversation| conversation.doing) {
-            Some(Doing::Query(answers)) => answers.clear(&mut sessions.connections),
-            Some(Doing::Stream(_)) => self.streams.close(id),
-            Some(Doing::Nothing | Doing::List(_)) | None => {}
+            Some(ActiveResponse::Query(answers)) => answers.clear(&mut sessions.connections),
+            Some(ActiveResponse::Stream(_)) => self.streams.close(id),
+            Some(ActiveResponse::Nothing | ActiveResponse::List(_)) | None => {}
         }
         if self.conversations.is_empty() {
             self.conversations = HashMap::new();
         }
     }
 
-    /// Answers clients that have waited long enough, and notes the present figures now and then. Call this whenever a timer has
-    /// fired.
+    /// Resumes blocking queries that have timed out, and periodically samples statistics. Call this whenever any timer fires.
     pub(crate) fn handle_timeout<C: Cluster>(
         &mut self,
         now: Instant,
@@ -193,7 +192,7 @@ impl HttpServer {
         self.waits.poll_timeout()
     }
 
-    /// Stores an event of the cluster for all streams.
+    /// Stores a cluster event for all streams.
     pub fn handle_event(&mut self, now: Instant, event: &Event) {
         self.events.add(self.seconds_at(now), event);
     }
@@ -203,12 +202,13 @@ impl HttpServer {
         self.events.add_loss(self.seconds_at(now), sender, count);
     }
 
-    /// Whether clients are to be [woken](Self::wake).
+    /// Whether any clients need to be [woken](Self::wake).
     pub(crate) fn has_news<C: Cluster>(&self, cluster: &C) -> bool {
         self.streams.has_news(&self.events) || self.waits.has_news(cluster.members_version())
     }
 
-    /// Schedules the clients that want events or changes of members which came since the last call. Call this once per turn.
+    /// Schedules the clients affected by events or membership changes since the last call. Call this once per event loop
+    /// iteration.
     pub(crate) fn wake<C: Cluster>(&mut self, now: Instant, sessions: &mut Sessions, cluster: &C) {
         let version = cluster.members_version();
         if self.waits.has_news(version) {
@@ -220,21 +220,21 @@ impl HttpServer {
         let (first, clients) = self.streams.take_news(&self.events);
         for id in clients {
             if let Some(conversation) = self.conversations.get_mut(&id)
-                && let Doing::Stream(stream) = &mut conversation.doing
+                && let ActiveResponse::Stream(stream) = &mut conversation.doing
                 && stream.wake(first)
             {
-                sessions.connections.set_feeds(id, true);
+                sessions.connections.set_has_more_output(id, true);
             }
         }
     }
 
-    /// Handles what the cluster has for a client that waits for it.
+    /// Forwards an operation's result or a query update to the client that is waiting for it.
     pub(crate) fn handle_reply(&mut self, sessions: &mut Sessions, id: SessionId, reply: &Output) {
         let conversation = self.conversations.get_mut(&id);
         let doing = conversation.map(|conversation| &mut conversation.doing);
         match (reply, doing) {
             (Output::QueryDone { .. }, Some(doing)) => {
-                if let Doing::Query(answers) = std::mem::take(doing) {
+                if let ActiveResponse::Query(answers) = std::mem::take(doing) {
                     match answers.finish(&mut sessions.connections, id) {
                         Some(response) => self.respond(sessions, id, &response),
                         None => sessions.connections.finish(id),
@@ -244,7 +244,7 @@ impl HttpServer {
             (Output::Completed { outcome, .. }, _) => {
                 self.respond(sessions, id, &response_to(outcome));
             }
-            (reply, Some(Doing::Query(replies))) => {
+            (reply, Some(ActiveResponse::Query(replies))) => {
                 return replies.add(&mut sessions.connections, id, reply);
             }
             _ => return,
@@ -252,7 +252,8 @@ impl HttpServer {
         sessions.connections.resume(id);
     }
 
-    /// Handles the first part of a request in `input`. Returns its length, or `None` if more bytes are needed.
+    /// Parses and handles the next piece of a request. Returns the number of bytes consumed, or `None` if more input is needed
+    /// or the request is deferred.
     pub(crate) fn handle_part<C: Cluster>(
         &mut self,
         sessions: &mut Sessions,
@@ -289,7 +290,7 @@ impl HttpServer {
         }
         if let Some(request) = &conversation.request
             && (request.may_take_long() || conversation.parser.is_long())
-            && sessions.lets_quick_ones_pass(id)
+            && sessions.defer_to_slow_queue(id)
         {
             return None;
         }
@@ -309,12 +310,12 @@ impl HttpServer {
         Some(length)
     }
 
-    /// Handles a request's head. A request without permission is refused before its body arrives.
+    /// Handles a request head. Unauthorized requests are rejected before their body is read.
     fn handle_head(&mut self, sessions: &mut Sessions, id: SessionId, head: Head) {
         let Some(conversation) = self.conversations.get_mut(&id) else {
             return;
         };
-        conversation.form = Form {
+        conversation.form = ResponseOptions {
             keep_alive: head.keep_alive,
             head_only: head.method == "HEAD",
         };
@@ -340,7 +341,7 @@ impl HttpServer {
                 }
                 conversation.request = Some(Box::new(Request { head, route, wait }));
             }
-            // Close the connection: the body would be read as the next request, and reading it to the end is not
+            // Close the connection, because the body would otherwise be parsed as the next request, and draining it is not
             // worthwhile.
             Err(response) if head.has_body => self.respond_last(sessions, id, &response),
             Err(response) => self.respond(sessions, id, &response),
@@ -356,7 +357,7 @@ impl HttpServer {
         body: Vec<u8>,
     ) {
         let conversation = self.conversations.get_mut(&id);
-        // There is no request if it was refused after its head.
+        // There is no request if its head was rejected.
         let Some(request) = conversation.and_then(|conversation| conversation.request.take())
         else {
             return;
@@ -371,7 +372,7 @@ impl HttpServer {
         }
     }
 
-    /// Answers a request. Unless the client wants to close, its next request may follow.
+    /// Sends a response, and keeps the connection open unless the client asked to close it.
     fn respond(&mut self, sessions: &mut Sessions, id: SessionId, response: &Response) {
         let Some(conversation) = self.conversations.get(&id) else {
             return;
@@ -379,7 +380,7 @@ impl HttpServer {
         response.send(&mut sessions.connections, id, conversation.form);
     }
 
-    /// Answers a request and closes the connection.
+    /// Sends a response and closes the connection.
     fn respond_last(&mut self, sessions: &mut Sessions, id: SessionId, response: &Response) {
         if let Some(conversation) = self.conversations.get_mut(&id) {
             conversation.form.keep_alive = false;
@@ -387,16 +388,16 @@ impl HttpServer {
         self.respond(sessions, id, response);
     }
 
-    /// Begins a stream with the data that a client needs to compute the time of events.
+    /// Starts a stream with a `hello` event, from which the client can convert event timestamps to wall-clock time.
     fn open_stream(&mut self, sessions: &mut Sessions, id: SessionId, stream: Stream) {
         let at = self.seconds_at(sessions.now());
         let Some(conversation) = self.conversations.get_mut(&id) else {
             return;
         };
         self.streams.open(&self.events, id, &stream);
-        conversation.doing = Doing::Stream(stream);
+        conversation.doing = ActiveResponse::Stream(stream);
         let connections = &mut sessions.connections;
-        connections.pause(id, Pause::Stream, SIGN_OF_LIFE);
+        connections.pause(id, Pause::Stream, SSE_HEARTBEAT);
         connections.append(id, |out| {
             push_stream_head(out);
             push_event(out, "hello", &json!({ "At": at }));
@@ -404,7 +405,7 @@ impl HttpServer {
         self.feed(sessions, id);
     }
 
-    /// Seconds since the server's start, with three decimals.
+    /// Returns the seconds since the server started, with millisecond precision.
     fn seconds_at(&self, now: Instant) -> f64 {
         let millis = now.saturating_duration_since(self.started).as_millis();
         millis as f64 / 1000.0

@@ -109,7 +109,7 @@ impl QueryReplies {
     }
 }
 
-/// The query that a request describes.
+/// Builds a query from an HTTP request.
 pub(super) fn request(
     name: String,
     payload: Vec<u8>,
@@ -142,7 +142,7 @@ pub(super) fn request(
     })
 }
 
-/// The filters by tag, with both parts of each in another type.
+/// Parses the tag filters, converting each tag name and pattern with `part`.
 pub(super) fn tag_filters<'a, T>(
     parameters: &'a Fields,
     part: impl Fn(&'a str) -> T,
@@ -156,7 +156,7 @@ pub(super) fn tag_filters<'a, T>(
     filters.ok_or_else(|| bad("a tag filter must have the form tag=NAME=REGEXP"))
 }
 
-/// A duration such as `5s`, `500ms` or `2m`; a number without a unit means seconds.
+/// Parses a duration such as `5s`, `500ms` or `2m`. A bare number is in seconds.
 pub(super) fn duration(name: &str, text: &str) -> Result<Duration, Response> {
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
     let (number, unit) = text.split_at(digits);

@@ -1,24 +1,24 @@
-//! Parses requests.
+//! An incremental HTTP/1.1 request parser.
 //!
-//! A [`Parser`] gets bytes as they arrive and returns how many it has consumed. It returns a request's head first, so
-//! that a request can be refused before its body arrives, and then the whole body. `httparse` parses the head once its
-//! end has been found, so a head that arrives byte by byte costs no more than its length.
+//! A [`Parser`] is fed bytes as they arrive and reports how many it consumed. It yields a request's head first, so that the
+//! request can be rejected before its body arrives, and then the complete body. `httparse` runs only once the end of the head
+//! has been found, which keeps parsing linear even if the head arrives one byte at a time.
 //!
-//! Ambiguous requests are refused (RFC 9112, 6.3 and 11.2): a proxy might disagree with this server on where the next
-//! request begins.
+//! Ambiguously framed requests are rejected to prevent request smuggling (RFC 9112, sections 6.3 and 11.2): a proxy might
+//! disagree with this server about where the next request starts.
 
 use super::response::{Response, bad};
 use crate::sessions::QUICK_BYTES_MAX;
 use crate::util::secret::Secret;
 
-/// Largest head, with the request line and all headers, in bytes.
+/// Maximum size of a head, including the request line and all headers, in bytes.
 const HEAD_BYTES_MAX: usize = 16 * 1024;
-/// Largest number of headers.
+/// Maximum number of headers.
 const HEADERS_MAX: usize = 64;
-/// Largest body, in bytes. The largest payload of an event has 9 KiB.
+/// Maximum size of a body, in bytes. The largest event payload is 9 KiB.
 const BODY_BYTES_MAX: usize = 64 * 1024;
 
-/// Longest line before a chunk, in bytes. Extensions are allowed but rarely used.
+/// Maximum length of a chunk size line, in bytes. Chunk extensions are allowed but rare.
 const SIZE_LINE_BYTES_MAX: usize = 256;
 
 /// A request without its body.
@@ -27,18 +27,18 @@ pub(super) struct Head {
     pub(super) method: String,
     /// Path and query as the client sent them.
     pub(super) target: String,
-    /// All but those with the key, with names in lower case.
+    /// All headers except those that carry credentials, with lowercase names.
     pub(super) headers: Fields,
-    /// `Authorization`, or Consul's `X-Consul-Token` as a bearer token.
+    /// The bearer token from `Authorization`, or the value of Consul's `X-Consul-Token`.
     pub(super) token: Option<Secret>,
-    /// Whether the connection stays open after the answer.
+    /// Whether the connection stays open after the response.
     pub(super) keep_alive: bool,
     /// Whether the client waits for `100 Continue` before it sends the body.
     pub(super) expects_continue: bool,
     pub(super) has_body: bool,
 }
 
-/// Texts with names, in their order: headers or parameters.
+/// An ordered list of name-value pairs, used for headers and query parameters.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Fields(pub(super) Vec<(String, String)>);
 
@@ -66,16 +66,16 @@ pub(super) enum Parsed {
     Body(Vec<u8>),
 }
 
-/// What comes next. A body in chunks has no length in advance (RFC 9112, 7.1).
+/// The parser state. The length of a chunked body is not known in advance (RFC 9112, section 7.1).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Expect {
     #[default]
     Head,
-    /// This many more bytes of the body or of a chunk. An end of line follows a chunk.
+    /// The remaining bytes of the body or the current chunk. A chunk is followed by CRLF.
     Data { left: usize, chunked: bool },
-    /// The line before a chunk.
+    /// A chunk size line.
     ChunkSize,
-    /// Trailers, which are skipped, and the empty line after them. This many more bytes are allowed.
+    /// Trailers, which are ignored, and the empty line that ends them. Holds the remaining byte limit.
     Trailers(usize),
 }
 
@@ -83,13 +83,13 @@ enum Expect {
 #[derive(Debug, Default)]
 pub(super) struct Parser {
     expect: Expect,
-    /// Number of bytes of an incomplete head that contain no end.
+    /// Number of bytes already searched for the end of an incomplete head.
     looked_at: usize,
     body: Vec<u8>,
 }
 
 impl Parser {
-    /// Whether a long body arrives, or one of unknown length.
+    /// Whether the body being received is large or of unknown length.
     pub(super) const fn is_long(&self) -> bool {
         match self.expect {
             Expect::Data { left, chunked } => chunked || self.body.len() + left > QUICK_BYTES_MAX,
@@ -97,13 +97,15 @@ impl Parser {
         }
     }
 
-    /// Memory of a body that is not complete, in bytes.
+    /// Returns the memory used by a partially received body, in bytes.
     pub(super) const fn body_bytes(&self) -> usize {
         self.body.capacity()
     }
 
-    /// Parses the bytes that have not been consumed. Returns how many are consumed now. Pass the rest again: at once if some
-    /// were consumed, otherwise together with the next bytes.
+    /// Parses unconsumed input, and returns the number of bytes consumed along with the result.
+    ///
+    /// If any bytes were consumed, call this again immediately with the remainder. Otherwise, call it again once more input has
+    /// arrived.
     pub(super) fn advance(&mut self, input: &[u8]) -> Result<(usize, Parsed), Response> {
         match self.expect {
             Expect::Head => self.advance_head(input),
@@ -119,7 +121,7 @@ impl Parser {
         }
     }
 
-    /// Reads a line between chunks.
+    /// Parses one framing line of a chunked body.
     fn advance_line(&mut self, input: &[u8]) -> Result<(usize, Parsed), Response> {
         let longest = match self.expect {
             Expect::Trailers(left) => left,
@@ -161,7 +163,7 @@ impl Parser {
             .take_while(|byte| matches!(byte, b'\r' | b'\n'));
         let skipped = skipped.count();
         let input = input.get(skipped..).unwrap_or_default();
-        // The end of a head may never come.
+        // Fail early, because a client that speaks another protocol may never send a blank line.
         if input
             .first()
             .is_some_and(|first| !first.is_ascii_alphabetic())
@@ -191,10 +193,10 @@ fn too_long() -> Response {
     Response::error("431 Request Header Fields Too Large", &message)
 }
 
-/// Length of the head at the beginning of `input`, including its empty line. The first `looked_at` bytes contain no
-/// end.
+/// Returns the length of the head at the start of `input`, including the blank line. The first `looked_at` bytes are known not
+/// to contain a complete terminator.
 fn find_head_end(input: &[u8], looked_at: usize) -> Option<usize> {
-    // The last three bytes may be the beginning of the end.
+    // The terminator may start within the last three bytes already searched.
     let from = looked_at.saturating_sub(3);
     let rest = input.get(from..)?;
     let ends = |(at, _): (usize, &u8)| {
@@ -234,7 +236,7 @@ fn read_head(bytes: &[u8]) -> Result<(Head, Expect), Response> {
     for header in request.headers.iter() {
         let (name, value) = (header.name.to_ascii_lowercase(), header.value.trim_ascii());
         match &*name {
-            // Another scheme is the password of a proxy.
+            // Other schemes are ignored, because they carry credentials meant for a proxy.
             "authorization" => {
                 head.token = head.token.or_else(|| bearer_token(value).map(secret));
             }
@@ -291,7 +293,7 @@ fn read_head(bytes: &[u8]) -> Result<(Head, Expect), Response> {
     Ok((head, expect))
 }
 
-/// Refuses a too large body.
+/// Returns the error response for an oversized body.
 fn body_too_large() -> Response {
     let message = format!("the request body exceeds the limit of {BODY_BYTES_MAX} bytes");
     Response::error("413 Content Too Large", &message)
@@ -308,12 +310,12 @@ fn body_length(value: &str) -> Result<usize, Response> {
         .ok_or_else(body_too_large)
 }
 
-/// A token as a key. Keys are UTF-8, so other bytes count as an empty key.
+/// Converts a token to a secret. Auth tokens are UTF-8, so invalid UTF-8 is treated as an empty token.
 fn secret(token: &[u8]) -> Secret {
     std::str::from_utf8(token).unwrap_or_default().into()
 }
 
-/// The token of `Bearer TOKEN`. The scheme's case does not matter (RFC 9110, 11.1).
+/// Extracts the token from `Bearer TOKEN`. The scheme is case-insensitive (RFC 9110, section 11.1).
 fn bearer_token(value: &[u8]) -> Option<&[u8]> {
     const SCHEME: &[u8] = b"bearer ";
     let (scheme, token) = value.split_at_checked(SCHEME.len())?;
@@ -324,8 +326,8 @@ fn bearer_token(value: &[u8]) -> Option<&[u8]> {
 
 const END_OF_LINE: &[u8] = b"\r\n";
 
-/// The next line without its end; `None` if it is incomplete. Other control characters than the end are refused: a proxy
-/// might take them for one.
+/// Returns the next line without its CRLF, or `None` if the line is incomplete. Other control characters except tabs are
+/// rejected, because a proxy might treat them as line endings.
 fn next_line(input: &[u8], longest: usize) -> Result<Option<&[u8]>, Response> {
     let is_special = |byte: &u8| byte.is_ascii_control() && *byte != b'\t';
     let Some(end) = input.iter().take(longest).position(is_special) else {
@@ -347,7 +349,7 @@ fn next_line(input: &[u8], longest: usize) -> Result<Option<&[u8]>, Response> {
     }
 }
 
-/// The size in the line before a chunk: hexadecimal, with optional extensions after a semicolon.
+/// Parses a chunk size line: a hexadecimal size, optionally followed by a semicolon and extensions.
 fn chunk_size(line: &[u8]) -> Result<usize, Response> {
     let digits = line.split(|byte| *byte == b';').next().unwrap_or_default();
     let digits = digits.trim_ascii_end();

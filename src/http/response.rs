@@ -1,4 +1,4 @@
-//! Formats answers.
+//! HTTP response serialization.
 
 use std::io::Write as _;
 
@@ -7,34 +7,34 @@ use serde_json::json;
 
 use crate::sessions::{Connections, SessionId};
 
-/// The form of the answer to a request.
+/// Response options that are determined by the request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Form {
+pub(super) struct ResponseOptions {
     /// Whether the connection stays open.
     pub(super) keep_alive: bool,
-    /// Whether to leave out the body.
+    /// Whether to omit the body.
     pub(super) head_only: bool,
 }
 
-/// Media types of answers.
+/// Response media types.
 pub(super) mod media {
     pub(in crate::http) const JSON: &str = "application/json";
     pub(in crate::http) const HTML: &str = "text/html; charset=utf-8";
     pub(in crate::http) const EVENTS: &str = "text/event-stream";
-    /// Prometheus' text format.
+    /// The Prometheus text format.
     pub(in crate::http) const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
 }
 
-/// Headers of every answer: browsers must not guess the type, embed the answer in other sites or cache it.
+/// Headers included in every response. They disable caching, MIME sniffing and cross-origin embedding.
 const COMMON_HEADERS: &str = "Cache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\n\
                               Cross-Origin-Resource-Policy: same-origin\r\n";
 
-/// An answer that is complete from the start.
+/// A fully buffered response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Response {
     pub(super) status: &'static str,
     media: &'static str,
-    /// Additional headers, each with its end of line.
+    /// Additional headers, each terminated by CRLF.
     headers: String,
     body: Vec<u8>,
 }
@@ -54,13 +54,13 @@ impl Response {
     }
 
     pub(super) fn json(value: &impl Serialize) -> Self {
-        // All maps have texts as keys, so this can't fail.
+        // All maps have string keys, so serialization cannot fail.
         let mut body = serde_json::to_vec(value).unwrap_or_default();
         body.push(b'\n');
         Self::new("200 OK", media::JSON, body)
     }
 
-    /// An error that says what to do.
+    /// Creates a JSON error response. `message` should suggest a fix.
     pub(super) fn error(status: &'static str, message: &str) -> Self {
         Self {
             status,
@@ -75,18 +75,18 @@ impl Response {
         self
     }
 
-    /// Sends the answer to a client. Unless that wants to close, its next request may follow.
-    pub(super) fn send(&self, connections: &mut Connections, id: SessionId, form: Form) {
+    /// Queues the response, and keeps the connection open unless the client asked to close it.
+    pub(super) fn send(&self, connections: &mut Connections, id: SessionId, form: ResponseOptions) {
         connections.append(id, |out| self.push(out, form));
         if !form.keep_alive {
             connections.finish(id);
         }
     }
 
-    /// Appends the answer, without its body if only the head was requested.
-    pub(super) fn push(&self, out: &mut Vec<u8>, form: Form) {
+    /// Appends the response to `out`, omitting the body for a `HEAD` request.
+    pub(super) fn push(&self, out: &mut Vec<u8>, form: ResponseOptions) {
         push_head(out, self.status, self.media, &self.headers);
-        // Writing to a vector can't fail.
+        // Writing to a `Vec` cannot fail.
         if self.status != "204 No Content" {
             let _ = write!(out, "Content-Length: {}\r\n", self.body.len());
         }
@@ -100,7 +100,7 @@ impl Response {
     }
 }
 
-/// A JSON list that grows item by item, as it may have thousands. Without its last bracket.
+/// A JSON array that is serialized incrementally, because it may have thousands of items. The buffer lacks the closing bracket.
 #[derive(Debug, Default)]
 pub(super) struct List(Vec<u8>);
 
@@ -111,11 +111,11 @@ impl List {
 
     pub(super) fn push(&mut self, item: &impl Serialize) {
         self.0.push(if self.0.is_empty() { b'[' } else { b',' });
-        // Writing to a vector can't fail.
+        // Writing to a `Vec` cannot fail.
         let _ = serde_json::to_writer(&mut self.0, item);
     }
 
-    /// The whole list.
+    /// Closes the array and returns its bytes.
     pub(super) fn finish(mut self) -> Vec<u8> {
         if self.0.is_empty() {
             self.0.push(b'[');
@@ -125,7 +125,7 @@ impl List {
     }
 }
 
-/// Appends the common part of a head, without the headers that define the length of the body.
+/// Appends the status line and common headers, but not the headers that frame the body.
 fn push_head(out: &mut Vec<u8>, status: &str, media: &str, headers: &str) {
     let _ = write!(out, "HTTP/1.1 {status}\r\n{COMMON_HEADERS}{headers}");
     if !media.is_empty() {
@@ -133,11 +133,17 @@ fn push_head(out: &mut Vec<u8>, status: &str, media: &str, headers: &str) {
     }
 }
 
-/// Appends the head of a JSON answer that comes in parts. Without a length they are chunks, or end with the connection.
-pub(super) fn push_list_head(out: &mut Vec<u8>, form: Form, index: u64, length: Option<usize>) {
+/// Appends the head of a JSON list response. Without a `length`, the body is either chunked or delimited by closing the
+/// connection.
+pub(super) fn push_list_head(
+    out: &mut Vec<u8>,
+    form: ResponseOptions,
+    index: u64,
+    length: Option<usize>,
+) {
     let index = format!("X-Consul-Index: {index}\r\n");
     push_head(out, "200 OK", media::JSON, &index);
-    // Writing to a vector can't fail.
+    // Writing to a `Vec` cannot fail.
     let _ = match length {
         Some(length) => write!(out, "Content-Length: {length}\r\n"),
         None if form.keep_alive => write!(out, "Transfer-Encoding: chunked\r\n"),
@@ -149,7 +155,7 @@ pub(super) fn push_list_head(out: &mut Vec<u8>, form: Form, index: u64, length: 
     out.extend_from_slice(b"\r\n");
 }
 
-/// Appends the head of an answer that ends with the connection.
+/// Appends the head of an event stream, whose body is delimited by closing the connection.
 pub(super) fn push_stream_head(out: &mut Vec<u8>) {
     // Keeps nginx from buffering the events.
     let headers = "X-Accel-Buffering: no\r\nConnection: close\r\n";
@@ -157,7 +163,7 @@ pub(super) fn push_stream_head(out: &mut Vec<u8>) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// The answer to an invalid request.
+/// Returns a `400 Bad Request` response.
 pub(super) fn bad(message: impl AsRef<str>) -> Response {
     Response::error("400 Bad Request", message.as_ref())
 }

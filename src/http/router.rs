@@ -1,7 +1,7 @@
-//! Maps paths, methods and parameters to endpoints.
+//! Request routing and access control.
 //!
-//! Paths and methods follow Consul's agent where it has an equivalent. They are in one table, so that the answer to a
-//! wrong method can list the right ones.
+//! Paths and methods follow Consul's agent API wherever there is an equivalent. Routes are kept in a single table, so that a
+//! `405` response can list the allowed methods.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -15,12 +15,12 @@ use crate::sessions::{KeyCheck, Service, SessionId, Sessions};
 use crate::util::address::AddrParts;
 use crate::util::lossless;
 
-/// Largest number of parameters in a request.
+/// Maximum number of query parameters in a request.
 const PARAMETERS_MAX: usize = 64;
 
-/// The methods of endpoints that show something.
+/// Methods allowed on read-only endpoints.
 const GET: &str = "GET, HEAD, OPTIONS";
-/// The methods of endpoints that do something.
+/// Methods allowed on endpoints with side effects.
 const PUT: &str = "PUT, POST, OPTIONS";
 
 /// Parameters that Consul's clients add to any request. They are accepted and ignored. Consul's filter parameters are
@@ -42,15 +42,15 @@ const CONSUL_PARAMETERS: &[&str] = &[
     "wan",
 ];
 
-/// What a request is for.
+/// An API endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Endpoint {
-    /// Leads to the status page.
+    /// Redirects to the status page.
     ToPage,
     Page,
     /// The metrics page for Prometheus.
     Metrics,
-    /// The metrics in the form that the request chooses.
+    /// The metrics in the requested format.
     AgentMetrics,
     List(Listing),
     This,
@@ -65,17 +65,16 @@ pub(super) enum Endpoint {
     Query,
 }
 
-/// A list that has an item for each member, or for some.
+/// An endpoint that lists all or some of the members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Listing {
     Members,
     Coordinates,
-    /// Members with a port, for Prometheus.
+    /// Members that have a port, for Prometheus service discovery.
     Targets,
 }
 
-/// The endpoints: paths with their methods. If a path of the API ends with a slash, the rest of the request's path is its
-/// argument.
+/// The routing table. If an API path ends with a slash, the rest of the request path is the endpoint's argument.
 const ROUTES: [(&str, &str, Endpoint); 18] = [
     ("/", GET, Endpoint::ToPage),
     ("/ui", GET, Endpoint::ToPage),
@@ -105,7 +104,7 @@ const ROUTES: [(&str, &str, Endpoint); 18] = [
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Route {
     pub(super) endpoint: Endpoint,
-    /// The allowed methods, if the client asks for them.
+    /// The allowed methods, if this is an `OPTIONS` request.
     pub(super) options: Option<&'static str>,
     /// The rest of the path: a node, an address or a name. Empty if the endpoint has no argument.
     pub(super) argument: String,
@@ -139,14 +138,15 @@ impl Route {
         Err(bad(format!("unknown parameter '{name}': {advice}")))
     }
 
-    /// Whether this is the status page or leads to it. Neither needs a key, as they reveal nothing about the cluster.
+    /// Whether this is the status page or a redirect to it. Neither requires authentication, because they reveal nothing about
+    /// the cluster.
     fn is_page(&self) -> bool {
         matches!(self.endpoint, Endpoint::ToPage | Endpoint::Page)
     }
 }
 
 impl Fields {
-    /// A parameter such as `?prune` or `?prune=true`; `None` if it is missing.
+    /// Parses a boolean parameter such as `?prune` or `?prune=true`. Returns `None` if the parameter is absent.
     pub(super) fn switch(&self, name: &str) -> Result<Option<bool>, Response> {
         self.get(name)
             .map(|value| match value {
@@ -157,7 +157,7 @@ impl Fields {
             .transpose()
     }
 
-    /// A switch that is off if it is missing.
+    /// Parses a boolean parameter that defaults to `false`.
     pub(super) fn is_on(&self, name: &str) -> Result<bool, Response> {
         Ok(self.switch(name)?.unwrap_or_default())
     }
@@ -167,7 +167,7 @@ impl Fields {
 pub(super) fn route(method: &str, target: &str) -> Result<Route, Response> {
     let target = without_origin(target);
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
-    // Proxies that replace `/serf` with a slash leave two.
+    // A proxy that rewrites `/serf` to `/` produces a double slash.
     let path = path
         .strip_prefix('/')
         .filter(|rest| rest.starts_with('/'))
@@ -197,7 +197,7 @@ pub(super) fn route(method: &str, target: &str) -> Result<Route, Response> {
     })
 }
 
-/// Proxies may send a complete URL instead of a path (RFC 9112, 3.2.2).
+/// Strips the origin from an absolute-form target, which proxies may send (RFC 9112, section 3.2.2).
 fn without_origin(target: &str) -> &str {
     let Some(rest) = target.strip_prefix("http://") else {
         return target;
@@ -220,7 +220,7 @@ fn parameters(query: &str) -> Result<Fields, Response> {
     Ok(Fields(pairs))
 }
 
-/// Decodes a part of a path or a parameter. Names may contain any bytes, so bytes that are not text are kept.
+/// Percent-decodes a path segment or parameter. Names can contain arbitrary bytes, so invalid UTF-8 is preserved.
 fn decode(text: &str) -> String {
     match Cow::from(percent_decode(text.as_bytes())) {
         Cow::Borrowed(bytes) => lossless::from_bytes(bytes).into_owned(),
@@ -228,21 +228,20 @@ fn decode(text: &str) -> String {
     }
 }
 
-// Access control: the key, and protection of a local agent from pages of other sites.
+// Access control: authentication, and protection against cross-site request forgery and DNS rebinding.
 //
-// A browser lets any page send requests to any address, even of this machine, and a page can make its host name point
-// to 127.0.0.1 after it was loaded (DNS rebinding). Three checks keep such pages out, also without a key:
+// A browser lets any page send requests to any address, including localhost, and a page can repoint its own hostname to
+// 127.0.0.1 after loading (DNS rebinding). Three checks block such pages even if no auth token is configured:
 //
-// - `Sec-Fetch-Site`, which scripts can't change, tells which site a request comes from. Links to this server may be
-//   followed.
-// - `Origin`, which comes with every request that changes something, must be this server's own. Many proxies change `Host`, so
-//   the word of `Sec-Fetch-Site`, a key and a configured name count as well.
-// - `Host` must be an address, one of this node's own names, or a configured one. After DNS rebinding a page still sends its old name.
-//   If there is a key, any name is accepted, as the page does not know the key. So it is from programs, which may use names of
-//   services and aliases that the agent does not know.
+// - `Sec-Fetch-Site`, which scripts cannot set, must not indicate another site. Following a link to the status page is allowed.
+// - `Origin`, which accompanies every state-changing request, must match this server. Many proxies rewrite `Host`, so a
+//   same-origin `Sec-Fetch-Site`, an auth token or a configured hostname is accepted as well.
+// - `Host` must be an IP address, one of this node's own hostnames, or a configured hostname, because a rebound page still sends
+//   its original hostname. This check is skipped if an auth token is required, which such a page would not know. It is also
+//   skipped for non-browser clients, which may use service names and aliases that the agent does not know.
 
 impl Config {
-    /// Refuses a request without permission. A client with permission may stay.
+    /// Rejects unauthorized requests. An authorized request also admits the client and resets its idle timeout.
     pub(super) fn check(
         &self,
         sessions: &mut Sessions,
@@ -289,10 +288,10 @@ impl Config {
         Err(Response::error("403 Forbidden", &message))
     }
 
-    /// Whether a host name is this machine's. Collectors of metrics often use it with a domain, which is rarely configured
-    /// here; for them the first label counts.
+    /// Whether `host` refers to this machine. Metrics collectors often use a fully qualified name that is not configured here,
+    /// so on the metrics port only the first label has to match.
     fn is_own(&self, host: &str, is_api: bool) -> bool {
-        // On a Unix socket clients may send any host.
+        // Clients on a Unix socket may send an arbitrary, unparsable host.
         let Ok(AddrParts { host, .. }) = AddrParts::parse(host, 0) else {
             return false;
         };
@@ -308,13 +307,14 @@ impl Config {
             || self.is_allowed(host)
     }
 
-    /// Whether this is a configured name.
+    /// Whether `host` is one of the configured allowed names.
     fn is_allowed(&self, host: &str) -> bool {
         let mut names = self.allowed_names.iter();
         names.any(|name| host.eq_ignore_ascii_case(name))
     }
 
-    /// Refuses requests from pages of other sites. Those do not know a key.
+    /// Rejects cross-site requests. If an auth token is required, `Origin` is not checked, because other sites do not know the
+    /// token.
     fn check_site(&self, head: &Head, route: &Route, needs_key: bool) -> Result<(), Response> {
         let follows_link =
             head.headers.get("sec-fetch-mode") == Some("navigate") && route.is_page();
@@ -325,7 +325,7 @@ impl Config {
             Some(_) => return Err(refused("another site")),
         }
         let Some(origin) = head.headers.get("origin") else {
-            // Old browsers don't say from which site a form comes.
+            // Old browsers send no `Origin` with a form submission.
             let is_form = head.method == "POST" && is_browser(head) && !needs_key;
             return if is_form {
                 Err(refused("an unknown origin"))
@@ -346,7 +346,8 @@ impl Config {
     }
 }
 
-/// Whether a browser sends this. All of them say so in two ways, and a page can't suppress both.
+/// Whether the request comes from a browser. Browsers reveal themselves through both of these headers, and a page cannot
+/// suppress both.
 fn is_browser(head: &Head) -> bool {
     let agent = head.headers.get("user-agent").unwrap_or_default();
     agent.contains("Mozilla/") || head.headers.get("accept-language").is_some()
@@ -366,7 +367,8 @@ fn check_key(sessions: &mut Sessions, id: SessionId, head: &Head) -> Result<(), 
             }
         },
     };
-    // At 401, browsers would forget the password of a proxy before this server, and ask for it again and again.
+    // Avoid 401, which makes browsers discard the credentials for a proxy in front of this server and prompt for them
+    // repeatedly.
     Err(Response::error("403 Forbidden", message).with_header("WWW-Authenticate", "Bearer"))
 }
 

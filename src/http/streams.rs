@@ -1,9 +1,9 @@
-//! Streams of events: which ones are woken for new events, and what they are sent.
+//! Scheduling and delivery for server-sent event streams.
 //!
-//! A stream is a position in the [`EventLog`]. Once per turn those that want one of the turn's events are scheduled; they are
-//! found by topic, as over RPC. Streams that want the same from the same position on are sent the same bytes, which are
-//! assembled and held once. A stalled stream holds one such piece. What it misses is still in the log, or it is told how
-//! much is missing.
+//! A stream is a cursor into the [`EventLog`]. Once per event loop iteration, the streams that match any new event are looked up
+//! by topic, as in RPC, and scheduled. Streams with the same filters and position share one batch of bytes, which is assembled
+//! and stored once. A stalled stream holds only a single batch. When it resumes, it reads the missed events from the log or is
+//! told how many were evicted.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,22 +12,22 @@ use super::history::EventLog;
 use crate::model::EventFilter;
 use crate::sessions::{Part, RequestId, SessionId, Sessions, Subscriptions};
 
-/// Largest number of filters of a stream.
+/// Maximum number of filters per stream.
 pub(super) const FILTERS_MAX: usize = 64;
-/// A stream gets about this many bytes of events at once, and more when it has taken them.
+/// Approximate size of a batch of events, in bytes. A stream gets the next batch once it has read the previous one.
 const PIECE_BYTES: usize = 8 * 1024;
-/// Most pieces that are kept for other streams.
+/// Maximum number of batches cached for reuse by other streams.
 const PIECES_MAX: usize = 64;
 
 /// A client's position in the log.
 #[derive(Debug)]
 pub(super) struct Stream {
     filters: Arc<[EventFilter]>,
-    /// Number of the next event.
+    /// Sequence number of the next event.
     next: u64,
-    /// Whether it has got what it wants of the events for which streams were woken.
+    /// Whether the stream has caught up on all events that streams have been woken for.
     is_idle: bool,
-    /// Whether it ends after the events that there are, so that clients can ask now and then.
+    /// Whether the stream ends once it has caught up, which lets clients poll.
     once: bool,
 }
 
@@ -41,7 +41,8 @@ impl Stream {
         }
     }
 
-    /// Wakes the stream for events from this one on. Returns whether it was idle: then it wants none of those before.
+    /// Wakes the stream for events starting at `first`. Returns whether it was idle, in which case no earlier events match and
+    /// they are skipped.
     pub(super) fn wake(&mut self, first: u64) -> bool {
         if self.is_idle {
             self.next = self.next.max(first);
@@ -50,16 +51,16 @@ impl Stream {
     }
 }
 
-/// What a stream wants next: its filters, and the number of the next event.
+/// Cache key for a batch: a stream's filters and the sequence number of its next event.
 type Place = (Arc<[EventFilter]>, u64);
 
-/// The streams of events.
+/// The set of open event streams.
 #[derive(Default)]
 pub(super) struct Streams {
     topics: Subscriptions,
-    /// Number of the first event for which no stream was woken yet.
+    /// Sequence number of the first event that streams have not been woken for.
     news: u64,
-    /// What streams were sent since the last news, with the number of the event after it.
+    /// Batches sent since the last wakeup, each with the sequence number of the following event.
     pieces: HashMap<Place, (Part, u64)>,
 }
 
@@ -73,7 +74,7 @@ impl Streams {
             session: id,
             seq: 0,
         };
-        // A client has one stream, and its filters were counted.
+        // This cannot fail, because a client has only one stream and its filter count was already checked.
         let _ = self
             .topics
             .open(subscriber, stream.filters.to_vec(), FILTERS_MAX);
@@ -84,12 +85,12 @@ impl Streams {
         self.topics.remove_client(id);
     }
 
-    /// Whether there are events for which streams are to be woken.
+    /// Whether there are new events that streams have not been woken for.
     pub(super) fn has_news(&self, events: &EventLog) -> bool {
         self.news < events.next() && !self.topics.is_empty()
     }
 
-    /// The clients that want some of the events since the last call, and the number of the first of these events.
+    /// Returns the sequence number of the first event since the last call, and the clients that match any of the new events.
     pub(super) fn take_news(&mut self, events: &EventLog) -> (u64, Vec<SessionId>) {
         let first = std::mem::replace(&mut self.news, events.next());
         self.pieces.clear();
@@ -107,7 +108,7 @@ impl Streams {
         (first, clients)
     }
 
-    /// Sends the next events to a stream that has taken all before.
+    /// Sends the next batch to a stream, provided that it has read the previous batch.
     pub(super) fn feed(
         &mut self,
         events: &EventLog,
@@ -136,7 +137,7 @@ impl Streams {
             }
         }
         stream.is_idle = stream.next >= events.next();
-        connections.set_feeds(id, !stream.is_idle);
+        connections.set_has_more_output(id, !stream.is_idle);
         if stream.is_idle && stream.once {
             connections.finish(id);
         }

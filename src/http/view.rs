@@ -1,7 +1,7 @@
-//! Members, coordinates, events and queries as JSON.
+//! JSON representations of members, coordinates, events and queries.
 //!
-//! The names of fields, and the numbers for a member's status, are those of Consul's agent. Payloads are base64, as
-//! there. If they are text, that is added for people.
+//! Field names and numeric member statuses match Consul's agent API. As in Consul, payloads are base64-encoded. A payload that
+//! is valid UTF-8 is also included as text for readability.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -14,10 +14,10 @@ use serde_json::{Value, json};
 
 use super::response::{Response, media};
 use crate::model::{self, Histogram, StatusSince};
-use crate::sessions::{MetricKind, MetricValue, MetricsForm};
+use crate::sessions::{MetricKind, MetricValue, MetricsFormat};
 use crate::util::lossless;
 
-/// A text for people, with U+FFFD for bytes that are not text.
+/// Serializes a losslessly encoded string, replacing invalid UTF-8 with U+FFFD.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Text<'a>(pub(super) &'a str);
 
@@ -55,19 +55,19 @@ pub(super) struct Member<'a> {
     delegate_min: u8,
     delegate_max: u8,
     delegate_cur: u8,
-    /// For how many seconds the member has had its status, as far as this node knows.
+    /// Seconds since this node observed the member's last status change.
     #[serde(skip_serializing_if = "Option::is_none")]
     status_seconds: Option<u64>,
-    /// The member that reported it.
+    /// The member that reported the status.
     #[serde(skip_serializing_if = "Option::is_none")]
     status_from: Option<String>,
-    /// The reason for people.
+    /// A human-readable cause.
     #[serde(skip_serializing_if = "Option::is_none")]
     status_why: Option<String>,
 }
 
 impl Member<'_> {
-    /// Adds since when the member has its status, which member reported it, and why.
+    /// Adds the time, reporter and cause of the member's last status change.
     pub(super) fn with_status_since(mut self, now: Instant, status: Option<StatusSince>) -> Self {
         if let Some(StatusSince { since, from, why }) = status {
             self.status_seconds = Some(now.saturating_duration_since(since).as_secs());
@@ -85,7 +85,7 @@ impl<'a> From<&'a model::Member> for Member<'a> {
             addr: member.addr.to_string(),
             port: member.port,
             tags: Object(&member.tags),
-            // The numbers of Serf's library, which Consul shows too.
+            // Serf's numeric status values, which Consul also exposes.
             status: member.status as u8,
             protocol_min: member.protocol.min,
             protocol_max: member.protocol.max,
@@ -109,7 +109,7 @@ pub(super) struct NodeCoordinate<'a> {
     pub(super) coord: Option<&'a model::Coordinate>,
 }
 
-/// Adds the payload of an event, a query or an answer.
+/// Adds the payload of an event, query or response to a JSON object.
 pub(super) fn with_payload(mut object: Value, payload: &[u8]) -> Value {
     object["Payload"] = BASE64.encode(payload).into();
     if let Ok(text) = std::str::from_utf8(payload) {
@@ -118,7 +118,7 @@ pub(super) fn with_payload(mut object: Value, payload: &[u8]) -> Value {
     object
 }
 
-/// The metrics in the form of Consul's agent: JSON, with a list for each kind.
+/// Metrics in Consul's JSON format, with one list per metric type.
 #[derive(Default)]
 pub(super) struct MetricsObject {
     kind: Option<MetricKind>,
@@ -127,7 +127,7 @@ pub(super) struct MetricsObject {
     samples: Vec<Value>,
 }
 
-impl MetricsForm for MetricsObject {
+impl MetricsFormat for MetricsObject {
     fn begin(&mut self, _: &str, kind: MetricKind, _: &str) {
         self.kind = Some(kind);
     }
@@ -142,7 +142,7 @@ impl MetricsForm for MetricsObject {
         list.push(json!({"Name": name, key: value.as_f64(), "Labels": labels}));
     }
 
-    /// Adds the number of durations, and their sum in seconds.
+    /// Adds a histogram's count, along with its sum and mean in seconds.
     fn add_times(&mut self, name: &str, times: &Histogram) {
         let (count, sum) = (times.count() as f64, times.sum().as_secs_f64());
         let mean = if count > 0.0 { sum / count } else { 0.0 };
@@ -158,13 +158,13 @@ impl MetricsObject {
     }
 }
 
-// The status page: one file that the program contains, with script and style.
+// The status page: a single file embedded in the binary, with inline script and style.
 
-/// The page. It loads nothing else.
+/// The status page, which loads no external resources.
 const PAGE: &str = include_str!("ui.html");
 
-/// Restricts the page to its own script and style, identified by their SHA-256, and to requests to this server. After a
-/// change of the page, a test prints the new hashes.
+/// The Content Security Policy. It allows only the page's own script and style, identified by their SHA-256 hashes, and requests
+/// to this server. If the page changes, a test fails and prints the new hashes.
 const POLICY: &str = concat!(
     "default-src 'none'; ",
     "style-src 'sha256-QtiLeE69MevcV3ImP20ln9bkbns907CBdoy/xJ7FpgE='; ",
@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_policy_allows_what_the_page_brings() {
+    fn csp_hashes_match_inline_script_and_style() {
         for element in ["style", "script"] {
             let (_, rest) = PAGE.split_once(&format!("<{element}>")).unwrap();
             let (text, _) = rest.split_once(&format!("</{element}>")).unwrap();
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn the_page_is_small_and_loads_nothing() {
+    fn status_page_is_small_and_self_contained() {
         assert!(PAGE.len() <= 60_000, "{} bytes", PAGE.len());
         for loads in ["src=", "@import", "url(", "https://"] {
             assert!(!PAGE.contains(loads), "{loads}");

@@ -1,10 +1,11 @@
-//! Lists with an index, as Consul's have it: a client that knows an index waits until the list has another one.
+//! Consul-style blocking queries: a client passes the index it last saw, and the request returns when the index changes.
 //!
-//! A request with `index` and `wait` stays where it is, before its answer has begun. It is looked at again when members have
-//! changed and when its time is over, and then either is answered or waits on.
+//! A blocking request is parked before its response starts. It is reevaluated whenever the members change and when its timer
+//! fires, and then either completes or keeps waiting.
 //!
-//! Invariants: an index differs from that of any earlier state of the list, also from those of earlier runs; a client that is
-//! gone waits for nothing.
+//! Invariants:
+//! - A list's index differs from that of every earlier state, including states from earlier runs.
+//! - A disconnected client has no pending wait.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
@@ -15,24 +16,26 @@ use super::response::{Response, bad};
 use super::router::Listing;
 use crate::sessions::{Connections, Pause, SessionId};
 
-/// How long a request waits that does not say it.
+/// Default wait time for a blocking query.
 const WAIT: Duration = Duration::from_secs(5 * 60);
-/// Coordinates change with every probe, so those that wait for them are answered after this time, in seconds.
+/// Interval at which the index of the coordinate list advances, in seconds. Coordinates change with every probe, so their index
+/// is based on time.
 const COORDINATES_EVERY: f64 = 5.0;
-/// An index begins with the number of the run. So many bits are for the changes: the whole is exact in JavaScript.
+/// Number of low index bits that count changes. The run number fills the high bits, and the result is still exactly
+/// representable in JavaScript.
 const CHANGES_BITS: u32 = 20;
 
-/// What a request waits for.
+/// The parameters of a blocking query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Wait {
-    /// The index that the client knows.
+    /// The index that the client last saw.
     known: u64,
-    /// When it is answered in any case.
+    /// When the request times out and returns regardless of the index.
     until: Instant,
 }
 
 impl Wait {
-    /// What a request for a list says of it; `None` if it is to be answered at once.
+    /// Parses the blocking query parameters. Returns `None` if the request should not block.
     pub(super) fn of(now: Instant, parameters: &Fields) -> Result<Option<Self>, Response> {
         let wait = parameters.get("wait").filter(|wait| !wait.is_empty());
         let wait = wait.map_or(Ok(WAIT), |wait| duration("wait", wait))?;
@@ -47,7 +50,7 @@ impl Wait {
     }
 }
 
-/// The index of a list, `seconds` after the start of this run, if members have changed so often.
+/// Computes a list's index from the run number, the member list version and the seconds since startup.
 pub(super) fn index(run: u32, listing: Listing, version: u64, seconds: f64) -> u64 {
     let times = match listing {
         Listing::Coordinates => (seconds / COORDINATES_EVERY) as u64,
@@ -57,18 +60,18 @@ pub(super) fn index(run: u32, listing: Listing, version: u64, seconds: f64) -> u
     (u64::from(run) << CHANGES_BITS).saturating_add(changes)
 }
 
-/// The clients that wait for changes.
+/// The clients with parked blocking queries.
 #[derive(Debug, Default)]
-pub(super) struct Waits {
-    /// When to look at each again.
+pub(super) struct BlockingQueries {
+    /// When to reevaluate each client's request.
     due: BTreeSet<(Instant, SessionId)>,
     by_client: HashMap<SessionId, Instant>,
-    /// The version of the member list that all have seen.
+    /// The member list version that all parked clients have seen.
     version: u64,
 }
 
-impl Waits {
-    /// Makes a client wait, if the list still has the index that it knows.
+impl BlockingQueries {
+    /// Parks a client if the list's index is unchanged and the request has not timed out. Returns whether the client was parked.
     pub(super) fn must_wait(
         &mut self,
         now: Instant,
@@ -95,24 +98,24 @@ impl Waits {
         true
     }
 
-    /// Forgets a client that is gone.
+    /// Removes a client's pending wait.
     pub(super) fn remove(&mut self, id: SessionId) {
         if let Some(due) = self.by_client.remove(&id) {
             self.due.remove(&(due, id));
         }
     }
 
-    /// Whether members have changed since all clients have looked.
+    /// Whether the members have changed since the parked requests were last evaluated.
     pub(super) fn has_news(&self, version: u64) -> bool {
         self.version != version && !self.due.is_empty()
     }
 
-    /// When the next client is to be answered in any case.
+    /// Returns when the next parked request is due for reevaluation.
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         self.due.first().map(|(due, _)| *due)
     }
 
-    /// Schedules the clients that are to look again.
+    /// Schedules the clients whose requests need to be reevaluated.
     pub(super) fn wake(&mut self, now: Instant, connections: &mut Connections, version: u64) {
         let is_new = self.has_news(version);
         self.version = version;

@@ -1,8 +1,8 @@
-//! The messages of multicast DNS: a node's records, questions about nodes, and the records of others.
+//! Multicast DNS messages: this node's records, queries for other nodes, and their responses.
 //!
-//! A node is the DNS-SD service `_serf_CLUSTER._tcp.local` with the instance `NODE`, and has the SRV, TXT and address
-//! records that hashicorp/mdns sends (`zone.go`). Its SRV record names the instance itself as the host: the machine's
-//! own name belongs to the machine's responder, and nodes on one machine may have different addresses.
+//! A node is the instance `NODE` of the DNS-SD service `_serf_CLUSTER._tcp.local`, with the same SRV, TXT and address records
+//! that hashicorp/mdns sends (`zone.go`). The SRV record uses the instance name as its target, because the hostname belongs to
+//! the host's own responder, and nodes on one host may have different addresses.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -14,43 +14,43 @@ use crate::wire::dns::{
     Record, Section, Writer, flag, kind,
 };
 
-/// At most this many questions of a packet are read.
+/// Maximum number of questions parsed per packet.
 const QUESTIONS_MAX: usize = 32;
-/// At most this many records of a packet are read.
+/// Maximum number of records parsed per packet.
 const RECORDS_MAX: usize = 64;
-/// At most this many questions are repeated in an answer. A plain resolver has one, or one for each type.
+/// Maximum number of questions echoed in a response. A legacy resolver sends one question, or one per record type.
 const REPEATED_MAX: usize = 4;
-/// Longest packet with questions, in bytes: it passes an Ethernet in one piece.
+/// Maximum size of a query packet, in bytes. This fits in a single Ethernet frame.
 const QUESTIONS_BYTES_MAX: usize = 1440;
-/// Asks for an answer to the sender alone, as a bit of a question's class (RFC 6762, 5.4).
-const ALONE: u16 = 0x8000;
-/// Says that a record replaces older ones, as a bit of its class (RFC 6762, 10.2).
-const REPLACES: u16 = 0x8000;
-/// Lifetime of the records, in seconds (that of hashicorp/mdns).
+/// The unicast-response bit in a question's class (RFC 6762, section 5.4).
+const UNICAST_RESPONSE: u16 = 0x8000;
+/// The cache-flush bit in a record's class (RFC 6762, section 10.2).
+const CACHE_FLUSH: u16 = 0x8000;
+/// TTL of this node's records, in seconds, as in hashicorp/mdns.
 const TTL_SECONDS: u32 = 120;
-/// Lifetime of the records for a plain resolver, which gets no updates (RFC 6762, 6.7), in seconds.
+/// TTL in legacy unicast responses, in seconds. Legacy resolvers receive no updates (RFC 6762, section 6.7).
 const LEGACY_TTL_SECONDS: u32 = 10;
-/// The requested records of a node, as bits by their places in [`Service::records`].
+/// A bitmask of records, indexed by position in [`Service::records`].
 pub(super) type Records = u8;
 
-/// A node's own records.
+/// The records that this node advertises.
 #[derive(Debug)]
 pub(super) struct Service {
     name: Name,
     instance: Name,
     addr: SocketAddr,
-    /// Each is followed by those that are usually requested next.
+    /// Ordered so that each record is followed by the records that are usually requested next.
     records: Vec<(Name, Data<'static>)>,
 }
 
-/// What others send.
+/// A received packet.
 #[derive(Debug)]
 pub(super) enum Packet<'a> {
     Query(Query<'a>),
     Response(Vec<Record<'a>>),
 }
 
-/// Questions, and the answers that the sender has already.
+/// A query's questions and known answers.
 #[derive(Debug)]
 pub(super) struct Query<'a> {
     id: u16,
@@ -58,16 +58,16 @@ pub(super) struct Query<'a> {
     known: Vec<Record<'a>>,
 }
 
-/// The records of this node that a query asks for.
+/// The local records that a query requests.
 #[derive(Debug, Default)]
 pub(super) struct Asked {
-    /// Those to send to the sender alone.
+    /// Records to send by unicast.
     pub(super) alone: Records,
-    /// Those to send to the whole group.
+    /// Records to send by multicast.
     pub(super) everybody: Records,
 }
 
-/// Reads as much of a packet as is needed; `None` if it is invalid or does not belong to multicast DNS.
+/// Parses as much of a packet as is needed. Returns `None` if the packet is not valid multicast DNS.
 pub(super) fn parse(payload: &[u8]) -> Option<Packet<'_>> {
     let (header, mut reader) = Reader::new(payload)?;
     if header.flags & (flag::OPCODE | flag::RCODE) != 0 {
@@ -96,15 +96,15 @@ pub(super) fn parse(payload: &[u8]) -> Option<Packet<'_>> {
     })
 }
 
-/// The name of a cluster's service. As in Serf, a dot separates labels.
+/// Returns a cluster's service name. As in Serf, dots in the cluster name separate labels.
 pub(super) fn service_name(cluster: &str) -> Result<Name, MdnsError> {
-    // An instance's label is added in front.
+    // Leave space for the instance label.
     Name::from_text(&format!("_serf_{cluster}._tcp.local"))
         .filter(|name| 1 + LABEL_BYTES_MAX + name.len() <= NAME_BYTES_MAX)
         .ok_or_else(|| MdnsError::Name(cluster.to_owned()))
 }
 
-/// A node's name as a label. A long name is cut and gets a checksum, so that it stays unique.
+/// Converts a node name to a label. A long name is truncated and suffixed with a checksum to keep it unique.
 fn node_label(node: &str) -> Cow<'_, str> {
     if node.len() <= LABEL_BYTES_MAX {
         return node.into();
@@ -142,7 +142,7 @@ impl Service {
             let text = [&[length], about.as_bytes()].concat();
             records.push((instance.clone(), Data::Other(kind::TXT, text.into())));
         }
-        // In the list of all services.
+        // The record for DNS-SD service type enumeration.
         records.push((all, Data::Pointer(name.clone())));
         Ok(Self {
             name,
@@ -152,14 +152,14 @@ impl Service {
         })
     }
 
-    /// Asks for all instances of the service.
+    /// Builds a query for all instances of the service.
     pub(super) fn question(&self) -> Vec<u8> {
         questions([&self.name].into_iter(), kind::PTR)
     }
 
-    /// The records that a question asks for.
+    /// Returns the records that match a question.
     fn requested(&self, question: &Question) -> Records {
-        let class = question.class & !ALONE;
+        let class = question.class & !UNICAST_RESPONSE;
         let mut requested = 0;
         for (at, (name, data)) in self.records.iter().enumerate() {
             let is_asked = [INTERNET, ANY_CLASS].contains(&class)
@@ -170,18 +170,19 @@ impl Service {
         requested
     }
 
-    /// The records of this node that a query asks for.
+    /// The local records that a query requests.
     pub(super) fn asked(&self, query: &Query<'_>) -> Asked {
         let mut asked = Asked::default();
         for question in &query.questions {
             let requested = self.requested(question);
-            if question.class & ALONE != 0 {
+            if question.class & UNICAST_RESPONSE != 0 {
                 asked.alone |= requested;
             } else {
                 asked.everybody |= requested;
             }
         }
-        // What the sender knows, and for a while yet (RFC 6762, 7.1).
+        // Known-answer suppression: skip records that the sender has cached with at least half of their TTL left (RFC 6762,
+        // section 7.1).
         let known = query.known.iter();
         for known in known.filter(|known| known.ttl >= TTL_SECONDS / 2) {
             let own = self.records.iter();
@@ -194,7 +195,7 @@ impl Service {
         asked
     }
 
-    /// An answer to the multicast group, or to a plain resolver, which must repeat its question.
+    /// Builds a multicast DNS response. If `resolver` is given, builds a legacy unicast response, which must echo the question.
     pub(super) fn answer(&self, records: Records, resolver: Option<&Query<'_>>) -> Vec<u8> {
         let flags = flag::RESPONSE | flag::AUTHORITATIVE;
         let id = resolver.map_or(0, |query| query.id);
@@ -214,8 +215,8 @@ impl Service {
                 }
                 let (class, ttl) = match resolver {
                     Some(_) => (INTERNET, LEGACY_TTL_SECONDS),
-                    // Records that only this node owns replace older ones.
-                    None if is_own => (INTERNET | REPLACES, TTL_SECONDS),
+                    // Set the cache-flush bit on records that are unique to this node.
+                    None if is_own => (INTERNET | CACHE_FLUSH, TTL_SECONDS),
                     None => (INTERNET, TTL_SECONDS),
                 };
                 answer.record(section, Owner::Name(name), class, ttl, data);
@@ -224,9 +225,9 @@ impl Service {
         answer.finish()
     }
 
-    /// Reads from a response which other nodes of the service there are, and the addresses of some.
+    /// Extracts the service's other instances from a response, with their addresses where available.
     pub(super) fn hear(&self, response: &[Record<'_>]) -> Vec<(Name, Option<SocketAddr>)> {
-        // If a host has several addresses, this prefers the IP version of this node's own.
+        // If a host has several addresses, prefer this node's own address family.
         let is_preferred = |ip: IpAddr| ip.is_ipv4() == self.addr.is_ipv4();
         let mut addresses = HashMap::new();
         for record in response {
@@ -255,14 +256,13 @@ impl Service {
     }
 }
 
-/// Whether a node can be joined at this address. A link-local IPv6 address needs an interface, which gossip can't
-/// express.
+/// Whether a node can be joined at this address. A link-local IPv6 address needs a zone, which the gossip protocol cannot carry.
 fn is_usable(ip: IpAddr) -> bool {
     let link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
     !ip.is_unspecified() && !ip.is_multicast() && !link_local
 }
 
-/// Asks for records with these names, as many as fit into a packet.
+/// Builds a query for as many of `names` as fit in one packet.
 pub(super) fn questions<'a>(names: impl Iterator<Item = &'a Name>, kind: u16) -> Vec<u8> {
     let mut packet = Writer::new(0, 0, QUESTIONS_BYTES_MAX);
     for name in names {

@@ -1,15 +1,15 @@
-//! Discovery of nodes by multicast DNS (RFC 6762) and DNS-SD (RFC 6763): a core without sockets and clock.
+//! Sans-I/O node discovery using multicast DNS (RFC 6762) and DNS-SD (RFC 6763).
 //!
-//! [`Mdns`] asks for the other nodes of its cluster's service and answers for its own node. It asks at the start, then
-//! at growing intervals up to a minute. Only answers within a round count, as in hashicorp/mdns. [`Mdns::poll_found`]
-//! returns the addresses of other nodes, including members; the owner decides which ones to join.
+//! [`Mdns`] queries for other instances of its cluster's service, and responds to queries for the local node. It queries at
+//! startup and then with exponential backoff, up to once per minute. As in hashicorp/mdns, only responses that arrive during a
+//! query round are accepted. [`Mdns::poll_found`] returns the addresses of discovered nodes, including existing members, and the
+//! caller decides which to join.
 //!
-//! Any machine on the network may send packets, so everything is bounded: a round sends at most two questions; the number
-//! of answers per second is limited, and answers to the group to one per second; excess packets, instances and records
-//! are ignored. Only queries that were sent to the group are answered, so no machine outside the network can make this node
-//! send anything.
+//! Any host on the network can send packets, so all work is bounded. A round sends at most two queries. Unicast responses are
+//! rate-limited, and multicast responses are limited to one per second. Excess packets, instances and records are ignored. Only
+//! queries sent to the multicast group get a response, so hosts outside the local network cannot make this node send anything.
 //!
-//! Sources: hashicorp/serf, `cmd/serf/command/agent/mdns.go`; hashicorp/mdns.
+//! Sources: `cmd/serf/command/agent/mdns.go` in hashicorp/serf, and hashicorp/mdns.
 
 mod message;
 #[cfg(test)]
@@ -27,55 +27,55 @@ use self::message::{Asked, Packet, Query, Records, Service};
 use crate::util::backoff::{Backoff, BackoffPolicy};
 use crate::wire::dns::{Name, Record, kind};
 
-/// The port of multicast DNS.
+/// The multicast DNS port.
 pub const PORT: u16 = 5353;
-/// The IPv4 group of multicast DNS.
+/// The IPv4 multicast group for multicast DNS.
 pub const GROUP_V4: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
-/// The IPv6 group of multicast DNS.
+/// The IPv6 multicast group for multicast DNS.
 pub const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xfb);
-/// The final time between rounds (Serf's `mdnsPollInterval`).
+/// Steady-state interval between rounds (Serf's `mdnsPollInterval`).
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// The time between rounds doubles (RFC 6762, 5.2). Each round also retries the joins that failed.
 const BACKOFF: BackoffPolicy = BackoffPolicy {
     multiplier: 2.0,
     jitter: 0.1,
 };
-/// Answers count up to this time after a question (hashicorp/mdns' `Timeout`). Half-way, a round asks for the addresses of instances
-/// without one. The time between the first two rounds is the same, and doubles with each round.
+/// How long responses are accepted after a query (`Timeout` in hashicorp/mdns). Halfway through, a follow-up query requests any
+/// missing addresses. This is also the initial interval between rounds, which doubles after each round.
 const ROUND: Duration = Duration::from_secs(1);
-/// After this time without another node, the nodes found so far are reported (Serf's `mdnsQuietInterval`).
+/// Discovered nodes are reported once no new node has been found for this long (Serf's `mdnsQuietInterval`).
 const QUIET: Duration = Duration::from_millis(100);
-/// Largest number of instances in a round.
+/// Maximum number of instances tracked per round.
 const INSTANCES_MAX: usize = 1024;
-/// Largest number of instances whose addresses a round asks for.
+/// Maximum number of instances in a round's follow-up query.
 const ASKED_MAX: usize = 16;
-/// Largest number of answers to single senders per second.
+/// Maximum number of unicast responses per second.
 const ANSWERS_PER_SECOND: u32 = 64;
-/// Time between answers to the group (RFC 6762, 6).
-const EVERYBODY_INTERVAL: Duration = Duration::from_secs(1);
-/// Answers to the group are delayed by a random time in this range, in milliseconds, so that those of many nodes do not
-/// collide (RFC 6762, 6).
-const EVERYBODY_DELAY_MS: std::ops::Range<u64> = 20..120;
-/// Longest packet that is read, in bytes (RFC 6762, 17).
+/// Minimum interval between multicast responses (RFC 6762, section 6).
+const MULTICAST_RESPONSE_INTERVAL: Duration = Duration::from_secs(1);
+/// Range of the random delay before a multicast response, in milliseconds. The delay avoids collisions between responders (RFC
+/// 6762, section 6).
+const MULTICAST_RESPONSE_DELAY_MS: std::ops::Range<u64> = 20..120;
+/// Maximum packet size, in bytes (RFC 6762, section 17).
 const PACKET_BYTES_MAX: usize = 9000;
-/// Largest number of packets that wait to be sent.
+/// Maximum number of queued outgoing packets.
 const TRANSMITS_MAX: usize = 128;
 
-/// Why discovery can't start.
+/// An error from starting discovery.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MdnsError {
-    /// The cluster's name can't be the name of a service.
+    /// The cluster name is not valid as a service name.
     #[error(
         "{0:?} is not a valid DNS service name: it must be 1 to 57 bytes long, without empty labels"
     )]
     Name(String),
 }
 
-/// Checks whether a cluster can be found under this name.
+/// Checks whether a cluster name can be used for discovery.
 ///
 /// # Errors
-/// [`MdnsError::Name`].
+/// Returns [`MdnsError::Name`] if the name is not valid as a service name.
 pub fn check_name(cluster: &str) -> Result<(), MdnsError> {
     message::service_name(cluster).map(drop)
 }
@@ -83,20 +83,20 @@ pub fn check_name(cluster: &str) -> Result<(), MdnsError> {
 /// The socket on which a packet arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Via {
-    /// The group's port.
+    /// The socket bound to the multicast group.
     Group,
-    /// The port from which this node asks.
+    /// The socket from which this node sends queries.
     Own,
 }
 
 /// The destination of a packet, and the socket to send it from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Destination {
-    /// The group, from the port for questions.
+    /// To the multicast group, from the query socket.
     Ask,
-    /// The group, from the port of multicast DNS.
+    /// To the multicast group, from the multicast DNS port.
     Group,
-    /// A single sender of questions, from the port of multicast DNS.
+    /// By unicast to a querier, from the multicast DNS port.
     One(SocketAddr),
 }
 
@@ -109,12 +109,12 @@ pub struct Transmit {
     pub payload: Vec<u8>,
 }
 
-/// A round of questions.
+/// The state of a query round.
 #[derive(Debug)]
 struct Round {
     until: Instant,
     ask_again: Option<Instant>,
-    /// The named instances, and whether their addresses are known.
+    /// The instances seen so far, and whether each instance's address is known.
     instances: HashMap<Name, bool>,
     found: Vec<SocketAddr>,
     /// The addresses found so far, to skip duplicates.
@@ -122,7 +122,7 @@ struct Round {
     quiet: Option<Instant>,
 }
 
-/// A delayed answer to the group.
+/// A delayed multicast response.
 #[derive(Debug, Default)]
 struct Pending {
     records: Records,
@@ -130,7 +130,7 @@ struct Pending {
     sent: Option<Instant>,
 }
 
-/// Multicast DNS for one node.
+/// A multicast DNS querier and responder for one node.
 #[derive(Debug)]
 pub struct Mdns {
     service: Service,
@@ -139,7 +139,7 @@ pub struct Mdns {
     backoff: Backoff,
     round: Option<Round>,
     everybody: Pending,
-    /// The current second and the number of answers in it.
+    /// Start of the current rate limiting window. `answers` counts the unicast responses within the window.
     second: Instant,
     answers: u32,
     transmits: VecDeque<Transmit>,
@@ -147,10 +147,10 @@ pub struct Mdns {
 }
 
 impl Mdns {
-    /// Announces the node `node` of the cluster `cluster` at `addr`, and starts to look for others.
+    /// Advertises `node` at `addr` as a member of `cluster`, and starts discovering other nodes.
     ///
     /// # Errors
-    /// [`MdnsError::Name`].
+    /// Returns [`MdnsError::Name`] if `cluster` is not valid as a service name.
     pub fn new(
         now: Instant,
         cluster: &str,
@@ -200,14 +200,17 @@ impl Mdns {
         }
         if everybody != 0 {
             self.everybody.records |= everybody;
-            let delay = Duration::from_millis(self.rng.random_range(EVERYBODY_DELAY_MS));
-            let earliest = self.everybody.sent.map(|sent| sent + EVERYBODY_INTERVAL);
+            let delay = Duration::from_millis(self.rng.random_range(MULTICAST_RESPONSE_DELAY_MS));
+            let earliest = self
+                .everybody
+                .sent
+                .map(|sent| sent + MULTICAST_RESPONSE_INTERVAL);
             let due = earliest.map_or(now + delay, |earliest| earliest.max(now + delay));
             self.everybody.due.get_or_insert(due);
         }
     }
 
-    /// Counts an answer to a single sender. Returns whether it may be sent.
+    /// Applies the rate limit to a unicast response. Returns whether the response may be sent.
     fn may_answer(&mut self, now: Instant) -> bool {
         if now.saturating_duration_since(self.second) >= Duration::from_secs(1) {
             (self.second, self.answers) = (now, 0);
@@ -232,7 +235,7 @@ impl Mdns {
             if let Some(addr) = addr
                 && !std::mem::replace(is_found, true)
             {
-                // Several names may have the same address, which is joined once.
+                // Several instances may share an address, which should be joined only once.
                 if round.places.insert(addr) {
                     round.found.push(addr);
                 }
@@ -265,7 +268,7 @@ impl Mdns {
             round.ask_again = None;
             self.ask_again();
         }
-        // Nodes found before the next round are reported by then, even if more keep arriving.
+        // Report discovered nodes before the next round starts, even if more keep arriving.
         let next = self.next_round;
         let is_quiet = |at: Instant| at <= now || next <= now;
         let round = self.round.as_mut();
@@ -317,12 +320,12 @@ impl Mdns {
         !self.transmits.is_empty() || !self.found.is_empty()
     }
 
-    /// The next packet to send.
+    /// Returns the next packet to send.
     pub fn poll_transmit(&mut self) -> Option<Transmit> {
         self.transmits.pop_front()
     }
 
-    /// The addresses of the nodes that were found last.
+    /// Returns the next batch of discovered node addresses.
     pub fn poll_found(&mut self) -> Option<Vec<SocketAddr>> {
         self.found.pop_front()
     }

@@ -1,17 +1,16 @@
-//! Conversations between nodes, in bytes and on a simulated clock.
+//! Packet-level tests of multicast DNS, driven by a simulated clock.
 
 use simple_dns::rdata::{A, AAAA, PTR, RData, SRV};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, ResourceRecord, TYPE};
 
 use super::*;
 
-/// The answer of a reference agent to a question for the service: node `web` of the cluster `zz` at 127.0.0.1:17946 on
-/// the host `vm`.
-const REFERENCE_ANSWER: &str = "000084000000000400000000085f736572665f7a7a045f746370056c6f63616c00000c000100000078\
+/// A Serf agent's response to a service query, for node `web` of cluster `zz` at 127.0.0.1:17946 on host `vm`.
+const SERF_MDNS_RESPONSE: &str = "000084000000000400000000085f736572665f7a7a045f746370056c6f63616c00000c000100000078\
     000603776562c00cc02b0021000100000078000a000a0001461a02766d00c043000100010000007800047f000001c02b0010000100000078\
     0012115365726620277a7a2720636c7573746572";
-/// The question of a reference agent, by hashicorp/mdns.
-const REFERENCE_QUESTION: &str =
+/// A Serf agent's query, as sent by hashicorp/mdns.
+const SERF_MDNS_QUERY: &str =
     "123400000001000000000000085f736572665f7a7a045f746370056c6f63616c00000c0001";
 
 fn unhex(text: &str) -> Vec<u8> {
@@ -24,14 +23,14 @@ fn addr(text: &str) -> SocketAddr {
     text.parse().unwrap()
 }
 
-/// A node under test, and the time.
+/// Test harness: the node under test and a simulated clock.
 struct Scene {
     now: Instant,
     mdns: Mdns,
 }
 
 impl Scene {
-    /// The node `me` of the cluster `zz`, after its first question.
+    /// Creates node `me` of cluster `zz` and lets it send its first query.
     fn new() -> Self {
         let now = Instant::now();
         let mdns = Mdns::new(now, "zz", "me", addr("10.0.0.1:7946"), [7; 32]).unwrap();
@@ -65,7 +64,7 @@ impl Scene {
         self.mdns.handle_packet(self.now, via, addr(from), payload);
     }
 
-    /// Sends a packet from this address to the group, and returns the node's answers.
+    /// Sends a packet to the group from `from`, and returns the node's responses.
     fn ask(&mut self, from: &str, packet: &Packet<'_>) -> Vec<Transmit> {
         self.hear(Via::Group, from, &packet.build_bytes_vec().unwrap());
         self.sent()
@@ -120,39 +119,39 @@ fn response(records: Vec<ResourceRecord<'_>>) -> Vec<u8> {
 }
 
 #[test]
-fn a_question_is_the_reference_s_but_for_its_number() {
+fn mdns_query_matches_serf_except_for_id() {
     let now = Instant::now();
     let mut mdns = Mdns::new(now, "zz", "me", addr("10.0.0.1:7946"), [7; 32]).unwrap();
     mdns.handle_timeout(now);
     let sent = mdns.poll_transmit().unwrap();
     assert_eq!(sent.to, Destination::Ask);
-    assert_eq!(sent.payload[2..], unhex(REFERENCE_QUESTION)[2..]);
+    assert_eq!(sent.payload[2..], unhex(SERF_MDNS_QUERY)[2..]);
 }
 
 #[test]
-fn the_reference_s_answer_tells_where_a_node_is() {
+fn serf_response_yields_node_address() {
     let mut scene = Scene::new();
-    scene.hear(Via::Own, "127.0.0.1:5353", &unhex(REFERENCE_ANSWER));
+    scene.hear(Via::Own, "127.0.0.1:5353", &unhex(SERF_MDNS_RESPONSE));
     assert_eq!(scene.found(), []);
     scene.pass(QUIET);
     assert_eq!(scene.found(), [addr("127.0.0.1:17946")]);
     // A node is reported once per round.
-    scene.hear(Via::Group, "127.0.0.1:5353", &unhex(REFERENCE_ANSWER));
+    scene.hear(Via::Group, "127.0.0.1:5353", &unhex(SERF_MDNS_RESPONSE));
     scene.pass(QUIET);
     assert_eq!(scene.found(), []);
 }
 
 #[test]
-fn the_reference_s_question_is_answered_as_it_answers() {
+fn serf_query_gets_compatible_response() {
     let mut scene = Scene::new();
-    scene.hear(Via::Group, "10.0.0.2:40000", &unhex(REFERENCE_QUESTION));
+    scene.hear(Via::Group, "10.0.0.2:40000", &unhex(SERF_MDNS_QUERY));
     let sent = scene.sent();
     assert_eq!(sent.len(), 1);
     assert_eq!(sent[0].to, Destination::One(addr("10.0.0.2:40000")));
     let answer = Packet::parse(&sent[0].payload).unwrap();
     assert!(answer.has_flags(PacketFlag::RESPONSE | PacketFlag::AUTHORITATIVE_ANSWER));
     assert_eq!((answer.id(), answer.questions.len()), (0x1234, 1));
-    // Another node of ours understands the answer.
+    // Another serfling node can parse the response.
     let mut other = Mdns::new(scene.now, "zz", "other", addr("10.0.0.2:1"), [8; 32]).unwrap();
     other.handle_timeout(scene.now);
     other.handle_packet(scene.now, Via::Own, addr("10.0.0.1:5353"), &sent[0].payload);
@@ -176,7 +175,7 @@ fn the_reference_s_question_is_answered_as_it_answers() {
 }
 
 #[test]
-fn questions_of_each_kind_get_their_records_and_others_none() {
+fn queries_return_only_matching_records() {
     for (name, qtype, expected) in [
         ("_serf_zz._tcp.local", QTYPE::ANY, vec![TYPE::PTR]),
         ("_SERF_zz._TCP.Local", TYPE::PTR.into(), vec![TYPE::PTR]),
@@ -211,11 +210,11 @@ fn questions_of_each_kind_get_their_records_and_others_none() {
 }
 
 #[test]
-fn a_participant_is_answered_by_multicast_or_unicast_as_it_asks() {
+fn response_honors_unicast_bit() {
     let mut scene = Scene::new();
     let everybody = query(SERVICE, TYPE::PTR.into());
     assert_eq!(scene.ask("10.0.0.2:5353", &everybody), []);
-    // Two questions within a moment get one answer.
+    // Two queries in quick succession get a single response.
     assert_eq!(scene.ask("10.0.0.3:5353", &everybody), []);
     scene.pass(Duration::from_millis(120));
     let sent = scene.sent();
@@ -225,7 +224,7 @@ fn a_participant_is_answered_by_multicast_or_unicast_as_it_asks() {
     assert_eq!((answer.id(), answer.questions.len()), (0, 0));
     assert_eq!(answer.answers[0].ttl, 120);
     assert!(!answer.answers[0].cache_flush && answer.additional_records[0].cache_flush);
-    // There is at most one answer per second.
+    // There is at most one multicast response per second.
     let to_group = |scene: &mut Scene| {
         let sent = scene.sent().into_iter();
         sent.filter(|sent| sent.to == Destination::Group).count()
@@ -243,7 +242,7 @@ fn a_participant_is_answered_by_multicast_or_unicast_as_it_asks() {
 }
 
 #[test]
-fn a_known_answer_is_only_repeated_before_it_expires() {
+fn known_answers_are_suppressed_until_half_ttl() {
     for (ttl, answers) in [(120, 0), (59, 1)] {
         let mut scene = Scene::new();
         let mut packet = query(SERVICE, TYPE::PTR.into());
@@ -255,7 +254,7 @@ fn a_known_answer_is_only_repeated_before_it_expires() {
 }
 
 #[test]
-fn a_resolver_gets_back_only_the_questions_that_are_answered() {
+fn legacy_response_echoes_only_matching_questions() {
     let mut scene = Scene::new();
     let mut packet = query(SERVICE, TYPE::PTR.into());
     let long = ["x"; 120].join(".");
@@ -273,7 +272,7 @@ fn a_resolver_gets_back_only_the_questions_that_are_answered() {
 }
 
 #[test]
-fn answers_are_limited_in_each_second() {
+fn unicast_responses_are_rate_limited() {
     let mut scene = Scene::new();
     let packet = query(SERVICE, TYPE::PTR.into());
     let answer = |scene: &mut Scene| {
@@ -288,12 +287,12 @@ fn answers_are_limited_in_each_second() {
 #[test]
 fn only_queries_to_the_group_are_answered() {
     let mut scene = Scene::new();
-    scene.hear(Via::Own, "10.0.0.2:40000", &unhex(REFERENCE_QUESTION));
+    scene.hear(Via::Own, "10.0.0.2:40000", &unhex(SERF_MDNS_QUERY));
     assert_eq!(scene.sent(), []);
 }
 
 #[test]
-fn it_asks_soon_again_and_at_last_once_a_minute() {
+fn query_interval_backs_off_to_one_minute() {
     let mut scene = Scene::new();
     let began = scene.now;
     let mut times = Vec::new();
@@ -319,7 +318,7 @@ fn it_asks_soon_again_and_at_last_once_a_minute() {
 }
 
 #[test]
-fn a_node_without_an_address_is_asked_about_once() {
+fn instance_without_address_gets_one_follow_up_query() {
     let mut scene = Scene::new();
     let packet = response(vec![
         pointer("a._serf_zz._tcp.local"),
@@ -346,7 +345,7 @@ fn a_node_without_an_address_is_asked_about_once() {
 }
 
 #[test]
-fn addresses_that_cannot_be_joined_are_none() {
+fn unjoinable_addresses_are_ignored() {
     let instance = "a._serf_zz._tcp.local";
     for (port, addresses, expected) in [
         (7, vec!["10.0.0.9"], Some("10.0.0.9:7")),
@@ -372,12 +371,12 @@ fn addresses_that_cannot_be_joined_are_none() {
 #[test]
 fn answers_after_the_end_of_a_round_are_ignored() {
     let mut scene = Scene::new();
-    // After the first rounds, which follow each other quickly.
+    // Skip the initial rounds, which run in quick succession.
     scene.pass(Duration::from_secs(200));
     scene.now = scene.mdns.next_round;
     scene.mdns.handle_timeout(scene.now);
     scene.pass(ROUND);
-    scene.hear(Via::Own, "127.0.0.1:5353", &unhex(REFERENCE_ANSWER));
+    scene.hear(Via::Own, "127.0.0.1:5353", &unhex(SERF_MDNS_RESPONSE));
     scene.pass(QUIET);
     assert_eq!(scene.found(), []);
 }
@@ -402,10 +401,10 @@ fn a_flood_of_instances_is_bounded() {
 }
 
 #[test]
-fn bad_packets_are_nothing_to_it() {
+fn malformed_mdns_packets_are_ignored() {
     let mut scene = Scene::new();
-    let good = unhex(REFERENCE_ANSWER);
-    let question = unhex(REFERENCE_QUESTION);
+    let good = unhex(SERF_MDNS_RESPONSE);
+    let question = unhex(SERF_MDNS_QUERY);
     for packet in [&good, &question] {
         for end in 0..packet.len() {
             scene.hear(Via::Group, "10.0.0.2:40000", &packet[..end]);
@@ -418,7 +417,7 @@ fn bad_packets_are_nothing_to_it() {
         }
     }
     scene.sent();
-    // A header that announces more than there is, and a name that refers to itself.
+    // A header with inflated counts, and a name that points to itself.
     let announces = unhex("00008400ffffffffffffffff0000");
     let circular = unhex("000000000001000000000000c00c000c0001");
     for packet in [&announces[..], &circular, &[0; 9001]] {
@@ -428,7 +427,7 @@ fn bad_packets_are_nothing_to_it() {
 }
 
 #[test]
-fn names_of_nodes_and_clusters_fit_or_are_refused() {
+fn node_and_cluster_names_are_shortened_or_rejected() {
     for cluster in ["", &"x".repeat(58), "a..b", &["x"; 100].join(".")] {
         let refused = check_name(cluster);
         // As in Serf, a cluster without a name has the service `_serf_`.
@@ -436,7 +435,7 @@ fn names_of_nodes_and_clusters_fit_or_are_refused() {
     }
     assert_eq!(check_name(&"x".repeat(57)), Ok(()));
     assert_eq!(check_name("a.b"), Ok(()));
-    // Long names with the same beginning stay different.
+    // Long names with a common prefix remain distinct.
     let long = |last: char| format!("{}{last}", "é".repeat(60));
     let mut questions = Vec::new();
     for node in [long('a'), long('b'), "a.b\\c".to_owned()] {
@@ -456,7 +455,7 @@ fn names_of_nodes_and_clusters_fit_or_are_refused() {
 }
 
 #[test]
-fn many_names_for_one_place_are_one_place() {
+fn instances_sharing_an_address_are_reported_once() {
     let mut scene = Scene::new();
     let names: Vec<String> = (0..16).map(|at| format!("x{at}.{SERVICE}")).collect();
     for name in &names {
@@ -472,10 +471,10 @@ fn many_names_for_one_place_are_one_place() {
 }
 
 #[test]
-fn what_a_packet_or_a_name_cannot_hold_is_refused() {
-    let mut question = unhex(REFERENCE_QUESTION);
+fn inflated_counts_and_overlong_names_are_rejected() {
+    let mut question = unhex(SERF_MDNS_QUERY);
     assert!(message::parse(&question).is_some());
-    // 256 more questions than there are.
+    // Claim 256 more questions than the packet contains.
     question[4] = 1;
     assert!(message::parse(&question).is_none());
     // With `_serf_`, `_tcp`, `local` and an instance's label, the longer name has more than 255 bytes.

@@ -1,14 +1,14 @@
-//! What has changed in a list of members.
+//! Diffing of member lists.
 
 use std::collections::BTreeMap;
 
 use super::event::MemberEventKind;
 use super::member::{Member, MemberStatus, NodeName};
 
-/// The members as a program saw them last. It tells what has changed when the program looks again.
+/// Remembers a member list and reports what has changed in the next list.
 ///
-/// Programs that take events one by one don't need this. It is for those that look now and then, or have missed events. The members
-/// can be those of a cluster, a `Handle` or a client.
+/// This is for applications that poll the member list periodically or have missed events. Applications that consume every event
+/// do not need it. The members can come from a cluster, a `Handle` or a client.
 ///
 /// ```
 /// use serfling::model::{LastLook, Member, MemberEventKind};
@@ -23,8 +23,8 @@ use super::member::{Member, MemberStatus, NodeName};
 pub struct LastLook(BTreeMap<NodeName, Member>);
 
 impl LastLook {
-    /// Compares the members with those of the last look, and remembers them for the next one. Returns what has happened to
-    /// each that is not as it was. On the first look, all are new.
+    /// Compares `members` with the previous list and stores them for the next call. Returns an event for each member that has
+    /// changed. On the first call, every member counts as changed.
     pub fn compare(&mut self, members: Vec<Member>) -> Vec<(MemberEventKind, Member)> {
         let mut before = std::mem::take(&mut self.0);
         let mut changes = Vec::new();
@@ -42,13 +42,13 @@ impl LastLook {
     }
 }
 
-/// What has happened to a member that had the status `before`, if it was there.
+/// Classifies a change from the status `before` (`None` for a new member) to the status `now`.
 fn kind_of(before: Option<MemberStatus>, now: MemberStatus) -> MemberEventKind {
     match now {
         _ if before == Some(now) => MemberEventKind::Update,
         MemberStatus::Failed => MemberEventKind::Failed,
         MemberStatus::Left => MemberEventKind::Leave,
-        // A member that is leaving is still there.
+        // A leaving member is still part of the cluster.
         MemberStatus::Leaving if before.is_some() => MemberEventKind::Update,
         MemberStatus::None | MemberStatus::Alive | MemberStatus::Leaving => MemberEventKind::Join,
     }
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_change_is_told_once_and_as_what_it_is() {
+    fn compare_reports_each_change_once_with_its_kind() {
         use MemberEventKind::{Failed, Join, Leave, Reap, Update};
         let member = |status| Member::alive("a", [10, 0, 0, 1].into(), 1).with_status(status);
         let [alive, leaving, left, failed] = [

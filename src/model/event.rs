@@ -1,4 +1,4 @@
-//! The events of a cluster: member events, user events and queries.
+//! Cluster events: member events, user events and queries.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -15,12 +15,12 @@ pub enum Event {
     Member(MemberEvent),
     /// A user event.
     User(UserEvent),
-    /// A query that this node may answer.
+    /// A query that this node can respond to.
     Query(QueryEvent),
 }
 
 impl fmt::Display for Event {
-    /// The event's name in the agent's log (`serf/event.go`, the `String` methods).
+    /// Formats the event as in Serf's log (the `String` methods in `serf/event.go`).
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Member(event) => f.write_str(event.kind.as_str()),
@@ -30,28 +30,28 @@ impl fmt::Display for Event {
     }
 }
 
-/// The change of the members in a [`MemberEvent`].
+/// The kind of change in a [`MemberEvent`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize)]
 pub enum MemberEventKind {
-    /// They joined, or came back.
+    /// The members joined or rejoined.
     #[serde(rename = "member-join")]
     Join,
-    /// They left gracefully.
+    /// The members left gracefully.
     #[serde(rename = "member-leave")]
     Leave,
-    /// They stopped answering.
+    /// The members stopped responding.
     #[serde(rename = "member-failed")]
     Failed,
-    /// Their tags or address changed.
+    /// The members' tags or addresses changed.
     #[serde(rename = "member-update")]
     Update,
-    /// They were removed from the list.
+    /// The members were removed from the member list.
     #[serde(rename = "member-reap")]
     Reap,
 }
 
 impl MemberEventKind {
-    /// Every kind, in the order of their numbers.
+    /// All kinds, in discriminant order.
     pub const ALL: [Self; 5] = [
         Self::Join,
         Self::Leave,
@@ -60,7 +60,7 @@ impl MemberEventKind {
         Self::Reap,
     ];
 
-    /// The name that clients and scripts see.
+    /// Returns the name used by clients and scripts.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         const NAMES: [&str; 5] = [
@@ -83,7 +83,7 @@ impl fmt::Display for MemberEventKind {
 /// Members joined, left, failed or changed.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct MemberEvent {
-    /// The change.
+    /// The kind of change.
     pub kind: MemberEventKind,
     /// The members in their new state.
     pub members: Vec<Member>,
@@ -94,15 +94,15 @@ pub struct MemberEvent {
 pub struct UserEvent {
     /// Lamport time of the event.
     pub ltime: u64,
-    /// Its name.
+    /// The name.
     pub name: String,
-    /// Its payload.
+    /// The payload.
     pub payload: Vec<u8>,
-    /// Whether newer events of this name may replace it.
+    /// Whether the event may be coalesced, that is, replaced by a newer event with the same name.
     pub coalesce: bool,
 }
 
-/// Identifies a query in the whole cluster, on the wire too.
+/// A cluster-wide query identifier, which is also used on the wire.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize)]
 pub struct QueryId {
     /// Lamport time of the query.
@@ -111,16 +111,16 @@ pub struct QueryId {
     pub id: u32,
 }
 
-/// A query that this node may answer.
+/// A query that this node can respond to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct QueryEvent {
     /// Identifies the query.
     pub id: QueryId,
-    /// Its name.
+    /// The name.
     pub name: String,
-    /// Its payload.
+    /// The payload.
     pub payload: Vec<u8>,
-    /// The query accepts answers until this time.
+    /// The deadline for responses.
     #[serde(skip)]
     pub deadline: Instant,
 }
@@ -129,27 +129,27 @@ pub struct QueryEvent {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[cfg_attr(not(feature = "internals"), non_exhaustive)]
 pub struct QueryRequest {
-    /// Its name.
+    /// The name.
     pub name: String,
-    /// Its payload. Only for the internal ping, `None` differs from an empty one.
+    /// The payload. `None` differs from an empty payload only for the internal ping query.
     pub payload: Option<Vec<u8>>,
-    /// The nodes that may answer; all if it is empty.
+    /// The nodes that may respond, or empty for all nodes.
     pub filter_nodes: Vec<String>,
-    /// Regular expressions (not anchored) for tags. Only matching nodes answer.
+    /// Pairs of tag name and unanchored regular expression. Only matching nodes respond.
     pub filter_tags: Vec<(String, String)>,
     /// Whether every matching node acknowledges the query.
     pub request_ack: bool,
     /// Whether to report a [`QueryOutcome`](super::QueryOutcome) for every matching node. The query is then retransmitted
     /// to nodes that do not reply, and completes as soon as all outcomes are known. A handler still runs at most once.
     pub request_outcomes: bool,
-    /// Number of other nodes that relay each answer, in case a packet is lost.
+    /// Number of other nodes that relay each response, as protection against packet loss.
     pub relay_factor: u8,
-    /// The time limit for answers. If it is `None`, the cluster chooses one.
+    /// How long to wait for responses, or `None` for the cluster's default.
     pub timeout: Option<Duration>,
 }
 
 impl QueryRequest {
-    /// A query without a payload that every node may answer, once.
+    /// Creates a query with no payload, filters or relaying.
     pub fn new(name: impl Into<String>) -> Self {
         Self {
             name: name.into(),
@@ -157,21 +157,21 @@ impl QueryRequest {
         }
     }
 
-    /// Names with this prefix are for internal queries.
+    /// Name prefix reserved for internal queries.
     pub const INTERNAL_PREFIX: &str = "_serf_";
-    /// The only internal query that clients may ask, without the prefix.
+    /// The name, without the prefix, of the only internal query that clients may send.
     pub const PING: &str = "ping";
 
-    /// Whether clients may not ask a query of this name, because nodes use it among themselves.
+    /// Whether the name is reserved for internal queries between nodes, which clients may not send.
     pub fn has_reserved_name(&self) -> bool {
         let internal = self.name.strip_prefix(Self::INTERNAL_PREFIX);
         internal.is_some_and(|name| name != Self::PING)
     }
 }
 
-// The event filters of streams and event handlers: `member-join,user:deploy,query`.
+// Event filters for streams and event handlers, such as `member-join,user:deploy,query`.
 
-/// One filter of a list.
+/// A single event filter.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum EventFilter {
     /// `*`: every event.
@@ -184,7 +184,7 @@ pub enum EventFilter {
     Query(Option<Box<str>>),
 }
 
-/// The text is not a known filter.
+/// An error from parsing an unknown event filter.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "invalid event filter '{0}': expected '*', 'user', 'user:NAME', 'query', 'query:NAME', 'member-join', \
@@ -193,7 +193,7 @@ pub enum EventFilter {
 pub struct InvalidFilter(pub String);
 
 impl fmt::Display for EventFilter {
-    /// The form in the section `event_handlers` of `stats`: event and name, with a colon even without a name.
+    /// Formats the filter as in the `event_handlers` section of `stats`: the event type, a colon, and the name if there is one.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::All => f.write_str("*:"),
@@ -205,10 +205,10 @@ impl fmt::Display for EventFilter {
 }
 
 impl EventFilter {
-    /// Reads one filter. Spaces are not removed. An empty name after a colon matches any name, as in Serf.
+    /// Parses a single filter without trimming whitespace. As in Serf, an empty name after the colon matches any name.
     ///
     /// # Errors
-    /// [`InvalidFilter`] with the unknown filter.
+    /// Returns [`InvalidFilter`] if the filter is unknown.
     pub fn parse(text: &str) -> Result<Self, InvalidFilter> {
         let (event, name) = text.split_once(':').unwrap_or((text, ""));
         let name = Some(name).filter(|name| !name.is_empty()).map(Into::into);
@@ -224,10 +224,10 @@ impl EventFilter {
         }
     }
 
-    /// Reads a comma-separated list. An empty one means `*`.
+    /// Parses a comma-separated list of filters. An empty list is equivalent to `*`.
     ///
     /// # Errors
-    /// [`InvalidFilter`] with the first unknown filter.
+    /// Returns [`InvalidFilter`] for the first unknown filter.
     pub fn parse_list(text: &str) -> Result<Vec<Self>, InvalidFilter> {
         if text.is_empty() {
             return Ok(vec![Self::All]);
@@ -256,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_are_read_as_the_reference_reads_them() {
+    fn filter_list_parsing_matches_serf() {
         assert_eq!(EventFilter::parse_list("").unwrap(), [EventFilter::All]);
         assert_eq!(
             EventFilter::parse_list("member-failed,user:a,query,user:").unwrap(),

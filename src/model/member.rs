@@ -1,7 +1,7 @@
-//! The members of a cluster.
+//! Cluster members.
 //!
-//! A [`NodeInfo`] is a node's description of itself. It is created once and shared by gossip, by the membership above
-//! it and by events; so is its [`NodeName`]. The cluster's opinion of the node is part of the [`Member`].
+//! A [`NodeInfo`] holds what a node advertises about itself. Like its [`NodeName`], it is allocated once and shared by the
+//! gossip layer, the Serf layer and events. A [`Member`] adds the node's status as seen by the cluster.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -16,25 +16,25 @@ use serde::{Deserialize, Serialize, Serializer};
 use super::tags::Tags;
 use crate::util::msgpack::value::{nil_if_empty, or_zero};
 
-/// The status of a member in the cluster's opinion.
+/// A member's status as seen by the cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MemberStatus {
-    /// Only the name is known: an intent arrived before the member did.
+    /// Only the name is known, because an intent arrived before the member itself.
     #[default]
     None,
-    /// It answers probes.
+    /// The member responds to probes.
     Alive,
-    /// It has announced its leave, but is still there.
+    /// The member has announced that it is leaving, but has not left yet.
     Leaving,
-    /// It left gracefully, or was forced to leave.
+    /// The member left gracefully or was forced to leave.
     Left,
-    /// It stopped answering probes.
+    /// The member stopped responding to probes.
     Failed,
 }
 
 impl MemberStatus {
-    /// Every status, in the order of their numbers in Serf's library (`serf/serf.go`).
+    /// All statuses, in the order of their numeric values in Serf (`serf/serf.go`).
     pub(crate) const ALL: [Self; 5] = [
         Self::None,
         Self::Alive,
@@ -43,7 +43,7 @@ impl MemberStatus {
         Self::Failed,
     ];
 
-    /// The name that RPC clients and scripts see (`serf/serf.go`, `MemberStatus.String`).
+    /// Returns the name used by RPC clients and scripts (`MemberStatus.String` in `serf/serf.go`).
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         ["none", "alive", "leaving", "left", "failed"][self as usize]
@@ -63,18 +63,18 @@ pub struct VersionRange {
     pub min: u8,
     /// Highest version understood.
     pub max: u8,
-    /// Version spoken now.
+    /// Version currently in use.
     pub cur: u8,
 }
 
 impl VersionRange {
-    /// memberlist's versions, as current Serf nodes announce them.
+    /// The memberlist protocol versions that current Serf nodes advertise.
     pub const MEMBERLIST: Self = Self {
         min: 1,
         max: 5,
         cur: 2,
     };
-    /// Serf's versions (memberlist calls them the delegate's), as current Serf nodes announce them.
+    /// The Serf protocol versions that current Serf nodes advertise. memberlist calls these the delegate versions.
     pub const SERF: Self = Self {
         min: 2,
         max: 5,
@@ -82,27 +82,28 @@ impl VersionRange {
     };
 }
 
-/// A node's description of itself. It is immutable; a change creates a new one.
+/// The information that a node advertises about itself. Values are immutable: an update creates a new value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeInfo {
     /// The node's name, unique in the cluster.
     pub name: NodeName,
-    /// Address of its gossip port.
+    /// The node's gossip IP address.
     pub addr: IpAddr,
-    /// Its gossip port.
+    /// The node's gossip port.
     pub port: u16,
-    /// Its tags.
+    /// The node's tags.
     pub tags: Tags,
     /// memberlist protocol versions.
     pub protocol: VersionRange,
     /// Serf protocol versions.
     pub delegate: VersionRange,
-    /// The tags as they were received, if that differs from their encoded form. Boxed twice because that is rare.
+    /// The metadata as received, if it differs from the canonical encoding of the tags. This is rare, so the field is
+    /// double-boxed to keep it small.
     other_meta: Option<Box<Box<[u8]>>>,
 }
 
 impl NodeInfo {
-    /// Creates a description. If `meta` does not contain valid tags, the node has none.
+    /// Creates a node's info from its gossip metadata. If `meta` does not contain valid tags, the node has no tags.
     pub fn new(
         name: NodeName,
         addr: SocketAddr,
@@ -126,12 +127,12 @@ impl NodeInfo {
         }
     }
 
-    /// Address and port for gossip.
+    /// Returns the node's gossip address and port.
     pub const fn socket_addr(&self) -> SocketAddr {
         SocketAddr::new(self.addr, self.port)
     }
 
-    /// The encoded tags as they were received.
+    /// Returns the encoded tags exactly as they were received.
     pub fn meta(&self) -> &[u8] {
         match &self.other_meta {
             Some(meta) => meta,
@@ -144,20 +145,20 @@ fn other_meta(tags: &Tags, meta: &[u8]) -> Option<Box<Box<[u8]>>> {
     (tags.encoded() != meta).then(|| Box::new(meta.into()))
 }
 
-/// The name of a node, cheap to clone: all copies share it.
+/// A node name. It is reference-counted and therefore cheap to clone.
 pub type NodeName = Arc<str>;
 
-/// A member of the cluster: a node, and its status.
+/// A cluster member: a node and its status.
 ///
-/// It has the fields of its [`NodeInfo`]:
+/// A member dereferences to its [`NodeInfo`], which makes these fields available:
 ///
-/// | field | |
+/// | Field | Description |
 /// |---|---|
-/// | [`name`](NodeInfo::name) | its name, unique in the cluster |
-/// | [`addr`](NodeInfo::addr), [`port`](NodeInfo::port) | where it gossips |
-/// | [`tags`](NodeInfo::tags) | its tags |
-/// | [`protocol`](NodeInfo::protocol), [`delegate`](NodeInfo::delegate) | the versions of memberlist's and Serf's protocols that it speaks |
-/// | `status` | whether it is alive, in the cluster's opinion |
+/// | [`name`](NodeInfo::name) | The node's name, unique in the cluster |
+/// | [`addr`](NodeInfo::addr), [`port`](NodeInfo::port) | The gossip address |
+/// | [`tags`](NodeInfo::tags) | The node's tags |
+/// | [`protocol`](NodeInfo::protocol), [`delegate`](NodeInfo::delegate) | The supported memberlist and Serf protocol versions |
+/// | `status` | The status as seen by the cluster |
 ///
 /// ```
 /// # use serfling::model::Member;
@@ -167,28 +168,28 @@ pub type NodeName = Arc<str>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     node: Arc<NodeInfo>,
-    /// Its status in the cluster's opinion.
+    /// The member's status as seen by the cluster.
     pub status: MemberStatus,
 }
 
-/// Since when a member has its status.
+/// Details of a member's most recent status change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StatusSince {
-    /// When it got the status, as far as this node knows. A failed member that was made to leave counts from its failure on.
+    /// When this node observed the change. A failed member that is forced to leave keeps the time of its failure.
     pub since: Instant,
-    /// The member that reported that it is leaving or gone, if that is known.
+    /// The member that reported the failure or departure, if known.
     pub from: Option<NodeName>,
-    /// The reason for people, a clause about "it", if this node knows one.
+    /// A human-readable cause, if known, phrased as a clause that refers to the member as "it".
     pub why: Option<String>,
 }
 
 impl Member {
-    /// A node with this status.
+    /// Creates a member with the given status.
     pub const fn new(node: Arc<NodeInfo>, status: MemberStatus) -> Self {
         Self { node, status }
     }
 
-    /// A member that is alive, has no tags and speaks the current protocol versions.
+    /// Creates a live member with no tags and the current protocol versions.
     pub fn alive(name: impl Into<NodeName>, addr: IpAddr, port: u16) -> Self {
         let tags = Tags::new();
         let node = NodeInfo {
@@ -203,13 +204,13 @@ impl Member {
         Self::new(Arc::new(node), MemberStatus::Alive)
     }
 
-    /// The same member with another status.
+    /// Returns this member with its status replaced.
     #[must_use]
     pub fn with_status(self, status: MemberStatus) -> Self {
         Self { status, ..self }
     }
 
-    /// The same member with other tags.
+    /// Returns this member with its tags replaced.
     #[must_use]
     pub fn with_tags(mut self, tags: Tags) -> Self {
         let node = Arc::make_mut(&mut self.node);
@@ -218,7 +219,7 @@ impl Member {
         self
     }
 
-    /// The same member with other protocol versions: memberlist's and Serf's.
+    /// Returns this member with its memberlist and Serf protocol versions replaced.
     #[must_use]
     pub fn with_versions(mut self, protocol: VersionRange, delegate: VersionRange) -> Self {
         let node = Arc::make_mut(&mut self.node);
@@ -256,13 +257,14 @@ pub struct Coordinate {
     /// A correction in seconds for deviations from the model.
     #[serde(default, deserialize_with = "or_zero")]
     pub adjustment: f64,
-    /// The uncertainty, from 0 (certain) to 1.5 (unknown). It has no unit.
+    /// The error estimate, from 0 (certain) to 1.5 (unknown). This value is dimensionless.
     #[serde(default, deserialize_with = "or_zero")]
     pub error: f64,
-    /// The access link's share of the distance, in seconds.
+    /// The access link's contribution to the distance, in seconds.
     #[serde(default, deserialize_with = "or_zero")]
     pub height: f64,
-    /// The Euclidean part, in seconds. Clients of Serf expect nil where a node has no coordinate.
+    /// The Euclidean component, in seconds. An empty vector is encoded as nil, which Serf clients expect for a node without a
+    /// coordinate.
     #[serde(default, serialize_with = "nil_if_empty", deserialize_with = "or_zero")]
     pub vec: Vec<f64>,
 }
@@ -279,14 +281,14 @@ impl Default for Coordinate {
 }
 
 impl Coordinate {
-    /// Dimensions of the Euclidean part (Serf's `coordinate/config.go`).
+    /// Dimensionality of the Euclidean component (Serf's `coordinate/config.go`).
     pub(crate) const DIMENSIONS: usize = 8;
-    /// Height of a new coordinate, and the lowest possible, in seconds.
+    /// Initial and minimum height, in seconds.
     pub(crate) const HEIGHT_MIN: f64 = 10.0e-6;
-    /// Error of a new coordinate, and the highest possible.
+    /// Initial and maximum error.
     pub(crate) const ERROR_MAX: f64 = 1.5;
 
-    /// The estimated round-trip time between two nodes; `None` if the dimensions differ.
+    /// Returns the estimated round-trip time between two nodes, or `None` if the coordinates differ in dimensionality.
     pub fn distance_to(&self, other: &Self) -> Option<Duration> {
         if self.vec.len() != other.vec.len() {
             return None;
@@ -294,7 +296,7 @@ impl Coordinate {
         Duration::try_from_secs_f64(self.seconds_to(other)).ok()
     }
 
-    /// The same in seconds, for coordinates with the same dimensions and without limits.
+    /// Returns the estimated round-trip time in seconds, without checking dimensionality or range.
     pub(crate) fn seconds_to(&self, other: &Self) -> f64 {
         let raw = self.raw_distance_to(other);
         let adjusted = raw + self.adjustment + other.adjustment;
@@ -313,15 +315,14 @@ impl Coordinate {
     }
 }
 
-/// Shares the descriptions of nodes between the nodes of one process, which all know each other. Clones share the same
-/// interner.
+/// An interner that deduplicates node info between cluster nodes running in the same process. Clones share the same table.
 #[derive(Debug, Clone, Default)]
 pub struct NodeInfoInterner(Arc<Mutex<HashMap<NodeName, Arc<NodeInfo>>>>);
 
 impl NodeInfoInterner {
-    /// Returns the shared description that equals this one. Only the latest description of each name can be found.
+    /// Returns the interned copy of `node`. Only the latest info for each name is retained.
     pub fn share(&self, node: NodeInfo) -> Arc<NodeInfo> {
-        // The map is consistent after every step, so another thread's panic does no harm.
+        // A panic cannot leave the map inconsistent, so ignore poisoning.
         let mut nodes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(known) = nodes.get(&node.name)
             && **known == node
@@ -329,7 +330,7 @@ impl NodeInfoInterner {
             return Arc::clone(known);
         }
         if nodes.len() == nodes.capacity() {
-            // Before it grows, unused ones are removed.
+            // Evict unused entries before the map grows.
             nodes.retain(|_, node| Arc::strong_count(node) > 1);
         }
         let node = Arc::new(node);
@@ -337,7 +338,7 @@ impl NodeInfoInterner {
         node
     }
 
-    /// Returns the shared description if there is an interner, or else the given one.
+    /// Interns `node` if an interner is given, and otherwise wraps it in a new `Arc`.
     pub fn share_in(interner: Option<&Self>, node: NodeInfo) -> Arc<NodeInfo> {
         match interner {
             Some(interner) => interner.share(node),
@@ -383,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn the_same_is_held_once() {
+    fn interner_deduplicates_equal_node_info() {
         let interner = NodeInfoInterner::default();
         let web = interner.share(node("a", b"web"));
         assert!(Arc::ptr_eq(

@@ -1,6 +1,6 @@
-//! Types that all rooms share: members, events, queries, operations, and the interface to the network.
+//! Data types shared by all modules: members, events, queries, operations and the network interface.
 //!
-//! They are data, and their behaviour does not depend on a clock or on I/O.
+//! These types are plain data, and their behavior depends on neither the clock nor I/O.
 
 mod changes;
 mod event;
@@ -40,20 +40,20 @@ pub use query_outcome::{OutcomeStatus, QueryOutcome};
 pub use tags::{Tags, TagsError};
 pub(crate) use wrong_port::{NO_HTTP, is_http, no_rpc};
 
-// Checks of configurations that a program fills: what cannot work is an error that names the field.
+// Validation of configurations supplied by applications. Each error identifies the offending field.
 
-/// Longest time that can be configured: Go's longest `time.Duration`, some 292 years, so that every value in
-/// Serf's files is accepted.
+/// Maximum configurable duration. This is Go's maximum `time.Duration`, about 292 years, so every value that is valid in a Serf
+/// configuration file is accepted.
 const DURATION_MAX: Duration = Duration::from_nanos(i64::MAX as u64);
 
-/// A configuration has a value with which nothing can work.
+/// A configuration field has an invalid value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {reason}")]
 #[non_exhaustive]
 pub struct InvalidField {
-    /// The field, with those that it is in: `timing.probe_interval`.
+    /// The path to the field, such as `timing.probe_interval`.
     pub field: &'static str,
-    /// What is wrong with its value.
+    /// Why the value is invalid.
     pub reason: String,
 }
 
@@ -78,22 +78,23 @@ pub(crate) fn check_within<T: PartialOrd + Debug>(
     Err(InvalidField::new(field, reason))
 }
 
-/// Checks that there is room for something, and that it has an end.
+/// Checks that a capacity is nonzero and at most `isize::MAX`.
 pub(crate) fn check_room(field: &'static str, value: usize) -> Result<(), InvalidField> {
     check_within(field, value, 1..=isize::MAX.unsigned_abs())
 }
 
-/// Checks a time that is added to the clock's: it must be above zero and at most 292 years. Serf takes each of them.
+/// Checks a duration that will be added to an `Instant`. It must be positive and at most 292 years, which covers every value
+/// that Serf accepts.
 pub(crate) fn check_duration(field: &'static str, value: Duration) -> Result<(), InvalidField> {
     check_within(field, value, Duration::from_nanos(1)..=DURATION_MAX)
 }
 
-/// Checks a delay, which may be zero, like [`check_duration`].
+/// Like [`check_duration`], but also accepts zero.
 pub(crate) fn check_delay(field: &'static str, value: Duration) -> Result<(), InvalidField> {
     check_within(field, value, Duration::ZERO..=DURATION_MAX)
 }
 
-/// Checks a node's name, which may have up to `bytes_max` bytes.
+/// Checks a node name of at most `bytes_max` bytes.
 pub(crate) fn check_name(
     field: &'static str,
     name: &str,
@@ -108,7 +109,7 @@ pub(crate) fn check_name(
     Err(InvalidField::new(field, reason))
 }
 
-/// Checks an address that others are told.
+/// Checks an address that is advertised to other nodes.
 pub(crate) fn check_address(field: &'static str, addr: SocketAddr) -> Result<(), InvalidField> {
     let ip = addr.ip().to_canonical();
     let reason = if ip.is_unspecified() || ip.is_multicast() {
@@ -121,7 +122,7 @@ pub(crate) fn check_address(field: &'static str, addr: SocketAddr) -> Result<(),
     Err(InvalidField::new(field, reason))
 }
 
-/// Checks a key that clients must show.
+/// Checks that an auth token, if set, is not empty.
 pub(crate) fn check_auth_key(field: &'static str, key: Option<&str>) -> Result<(), InvalidField> {
     if key.is_some_and(str::is_empty) {
         let reason = "must not be empty; use None to disable authentication";

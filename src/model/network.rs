@@ -1,6 +1,6 @@
-//! The commands of a cluster to the network, and the network's events.
+//! The sans-I/O network interface: commands from the cluster and events from the network.
 //!
-//! The reactor carries out the commands over real sockets, the simulator over simulated ones.
+//! The reactor executes the commands on real sockets, and the simulator executes them on simulated sockets.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -15,7 +15,7 @@ pub struct StreamId(u64);
 impl StreamId {
     const ACCEPTED: u64 = 1 << 63;
 
-    /// The `n`th stream that this node opens. The cluster chooses the number.
+    /// Returns the ID of the `n`th outbound stream. The cluster assigns these numbers.
     pub const fn opened(n: u64) -> Self {
         Self(n & !Self::ACCEPTED)
     }
@@ -26,13 +26,13 @@ impl StreamId {
         self.0 & Self::ACCEPTED != 0
     }
 
-    /// The `n`th stream that another node opened. The owner of the sockets chooses the number.
+    /// Returns the ID of the `n`th inbound stream. The network driver assigns these numbers.
     pub const fn accepted(n: u64) -> Self {
         Self(n | Self::ACCEPTED)
     }
 }
 
-/// A command of the cluster to the network.
+/// A command from the cluster to the network driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NetworkCommand {
     /// Send one datagram from the gossip port.
@@ -42,14 +42,15 @@ pub enum NetworkCommand {
         /// The whole datagram.
         payload: Vec<u8>,
     },
-    /// Look up a host name without using a cache. The answer is [`NetworkEvent::Resolved`].
+    /// Resolve a hostname without caching. The result is reported as [`NetworkEvent::Resolved`].
     Resolve {
-        /// A number that the answer repeats.
+        /// A request ID that is echoed in the result.
         request: u64,
-        /// The name, without a port.
+        /// The hostname, without a port.
         host: String,
     },
-    /// Open a byte stream. The answer is [`NetworkEvent::Connected`], [`NetworkEvent::Refused`] or [`NetworkEvent::Ended`].
+    /// Open a byte stream. The result is reported as [`NetworkEvent::Connected`], [`NetworkEvent::Refused`] or
+    /// [`NetworkEvent::Ended`].
     Connect {
         /// The new stream's ID.
         stream: StreamId,
@@ -68,14 +69,14 @@ pub enum NetworkCommand {
         /// The stream.
         stream: StreamId,
     },
-    /// Close a stream at once. Data may be lost, and no event follows for the stream.
+    /// Close a stream immediately. Unsent data may be lost, and no further events are reported for the stream.
     Reset {
         /// The stream.
         stream: StreamId,
     },
 }
 
-/// An event of the network.
+/// An event from the network driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NetworkEvent<'a> {
     /// A datagram arrived at the gossip port.
@@ -85,26 +86,26 @@ pub enum NetworkEvent<'a> {
         /// The whole datagram.
         payload: &'a [u8],
     },
-    /// A datagram could not be sent, as the destination can't be reached.
+    /// A datagram could not be sent, for example because the destination is unreachable.
     PacketFailed {
         /// The destination.
         to: SocketAddr,
-        /// The reason, for people.
+        /// A human-readable reason.
         error: String,
     },
-    /// A host name was looked up.
+    /// A hostname lookup completed.
     Resolved {
-        /// The number of the request.
+        /// The ID from the request.
         request: u64,
-        /// All addresses, or the reason why there are none.
+        /// All resolved addresses, or an error message.
         result: Result<Vec<IpAddr>, String>,
     },
-    /// A requested stream can't be opened, because no program listens there. No event follows for it.
+    /// An outbound connection was refused because nothing is listening at the destination. This is the stream's final event.
     Refused {
         /// The stream.
         stream: StreamId,
     },
-    /// A requested stream is open.
+    /// An outbound stream has connected.
     Connected {
         /// The stream.
         stream: StreamId,
@@ -123,11 +124,11 @@ pub enum NetworkEvent<'a> {
         /// The bytes.
         bytes: &'a [u8],
     },
-    /// A stream ended: the peer closed it, it broke, or it could not be opened. No event follows for it.
+    /// A stream was closed by the peer, failed, or could not be opened. This is the stream's final event.
     Ended {
         /// The stream.
         stream: StreamId,
-        /// The reason, for people; `None` if the peer closed it.
+        /// A human-readable error, or `None` if the stream closed normally.
         error: Option<String>,
     },
 }
@@ -138,11 +139,11 @@ pub enum NetworkEvent<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Cidr {
     addr: IpAddr,
-    /// How many leading bits all addresses of the network share.
+    /// The prefix length, in bits.
     prefix: u8,
 }
 
-/// A text is not a network.
+/// An error from parsing an invalid CIDR network.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{0:?} is not a CIDR block; expected a network such as 10.0.0.0/8 or fd00::/8, or 10.0.0.1/32 for a single host"
@@ -150,7 +151,7 @@ pub struct Cidr {
 pub struct InvalidCidr(String);
 
 impl Cidr {
-    /// Whether the address is in this network. An IPv4 address in IPv6 form counts as IPv4.
+    /// Whether `ip` is in this network. IPv4-mapped IPv6 addresses are treated as IPv4.
     pub fn contains(&self, ip: IpAddr) -> bool {
         let shared = match (self.addr, ip.to_canonical()) {
             (IpAddr::V4(own), IpAddr::V4(ip)) => (own.to_bits() ^ ip.to_bits()).leading_zeros(),
@@ -170,7 +171,7 @@ impl FromStr for Cidr {
             let addr: IpAddr = addr.parse().ok()?;
             let prefix: u8 = prefix.parse().ok()?;
             let bits = if addr.is_ipv4() { 32 } else { 128 };
-            // Nothing is in a network of IPv4 addresses in IPv6 form.
+            // Reject IPv4-mapped networks, which would never match any address.
             (prefix <= bits && addr.to_canonical() == addr).then_some(Self { addr, prefix })
         };
         parse().ok_or_else(|| InvalidCidr(text.to_owned()))
@@ -183,7 +184,7 @@ impl fmt::Display for Cidr {
     }
 }
 
-// Addresses of nodes to join, in the forms that users write.
+// User-supplied addresses of nodes to join.
 
 /// The address of a node: `host`, `host:port`, `[v6]:port` or an IPv6 address without brackets, each with an optional
 /// `name/` in front.
@@ -233,8 +234,8 @@ impl JoinAddress {
         Err(InvalidAddress { text, reason })
     }
 
-    /// The IP addresses that are known without a lookup: none if the host is a name, except for `localhost`, which is
-    /// always the loopback addresses (RFC 6761).
+    /// Returns the IP addresses that are known without a DNS lookup. The result is empty for hostnames other than `localhost`,
+    /// which always maps to the loopback addresses (RFC 6761).
     pub fn ips(&self) -> Vec<IpAddr> {
         if self.host.eq_ignore_ascii_case("localhost") {
             return vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
@@ -248,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_in_a_network_if_it_shares_its_prefix() {
+    fn cidr_contains_addresses_with_matching_prefix() {
         for (network, inside, outside) in [
             ("10.1.0.0/16", "10.1.255.255", "10.2.0.0"),
             ("10.1.2.3/31", "10.1.2.2", "10.1.2.4"),
@@ -265,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_networks_are_refused() {
+    fn invalid_cidrs_are_rejected() {
         for text in [
             "",
             "10.0.0.1",
@@ -281,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn every_form_is_read() {
+    fn join_address_parses_all_forms() {
         for (text, name, host, port) in [
             ("10.0.0.1", None, "10.0.0.1", 7946),
             ("10.0.0.1:80", None, "10.0.0.1", 80),

@@ -1,47 +1,47 @@
-//! Operations that may take time, their results, and the errors of a cluster.
+//! Asynchronous cluster operations, their results, and cluster errors.
 
 use std::fmt;
 use std::time::Duration;
 
 use super::tags::Tags;
 
-/// Identifies an operation until it ends.
+/// Identifies an in-progress operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct OperationId(pub u64);
 
-/// An operation that may take time.
+/// An asynchronous cluster operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Operation {
-    /// Join the cluster of the nodes at these addresses. Ends as [`Outcome::Joined`].
+    /// Join a cluster through the nodes at the given addresses. Completes with [`Outcome::Joined`].
     Join {
         /// The addresses, each as `host`, `host:port` or `name/host:port`.
         addresses: Vec<String>,
         /// Whether to deliver user events from before the join.
         replay: bool,
     },
-    /// Leave the cluster gracefully. Ends as [`Outcome::Left`], and with it the loop.
+    /// Leave the cluster gracefully. Completes with [`Outcome::Left`], which also stops the event loop.
     Leave,
-    /// Change a failed node's status to left. Ends as [`Outcome::Done`].
+    /// Change a failed node's status to left. Completes with [`Outcome::Done`].
     ForceLeave {
         /// The node's name.
         node: String,
-        /// Whether to remove it from the list altogether.
+        /// Whether to also remove the node from the member list.
         prune: bool,
     },
-    /// Replace this node's tags. Ends as [`Outcome::Done`].
+    /// Replace this node's tags. Completes with [`Outcome::Done`].
     SetTags(Tags),
-    /// Change or list the keys of every node. Ends as [`Outcome::Keys`].
+    /// Change or list the encryption keys of all nodes. Completes with [`Outcome::Keys`].
     Key(KeyOperation),
 }
 
-/// An operation on every node's keyring. Keys are base64, as clients send them.
+/// An operation on every node's keyring. Encryption keys are in base64, as sent by clients.
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum KeyOperation {
-    /// Add this key, so that messages under it are accepted.
+    /// Add this key, so that messages encrypted with it are accepted.
     Install(String),
-    /// Encrypt with this key.
+    /// Make this key the primary key, which is used for encryption.
     Use(String),
     /// Remove this key.
     Remove(String),
@@ -65,47 +65,47 @@ impl fmt::Debug for KeyOperation {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Outcome {
-    /// It succeeded, or failed with this error.
+    /// The operation succeeded or failed, with no further details.
     Done(Result<(), ClusterError>),
     /// This node has left the cluster.
     Left,
-    /// A join ended. Some addresses may have failed while others answered.
+    /// A join completed. Some of the addresses may have failed.
     Joined {
-        /// Number of addresses that answered.
+        /// Number of addresses that responded.
         count: usize,
-        /// The addresses that failed, with the reasons. A join that reaches one address succeeds, so the server passes them on only if
-        /// none answered, and logs them otherwise.
+        /// The addresses that failed, with the reasons. A join succeeds if it reaches any address, so the server returns the
+        /// failures only if no address responded, and otherwise logs them.
         failures: Option<JoinFailures>,
     },
-    /// A key operation ended.
+    /// A key operation completed.
     Keys {
-        /// The nodes' answers.
+        /// The aggregated responses.
         report: KeyReport,
-        /// The error, if some nodes failed or did not answer.
+        /// The error, if any node failed or did not respond.
         error: Option<ClusterError>,
     },
 }
 
-/// The nodes' answers to a key operation. Begin with the default to make one.
+/// The aggregated responses to a key operation. To construct a report, start from the default value.
 #[derive(Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct KeyReport {
-    /// Messages by the name of the node, usually the reason of its failure.
+    /// Pairs of node name and message. A message usually explains a failure.
     pub messages: Vec<(String, String)>,
     /// Number of nodes with each key (base64); `None` if the operation does not list keys.
     pub keys: Option<Vec<(String, u64)>>,
-    /// Number of nodes that encrypt with each key (base64), if the operation lists keys. More than one key means that a
-    /// change has not reached every node. Serf's own agents do not tell clients.
+    /// Number of nodes that use each key (base64) as their primary key, if the operation lists keys. More than one entry means
+    /// that a key change has not reached every node. Serf agents do not report this to clients.
     pub primary_keys: Vec<(String, u64)>,
     /// Number of nodes that report saving their keyring to a file. Serf agents do not report this.
     pub persisted: u64,
     /// Names of the nodes that report having no keyring file. They lose key changes when they restart.
     pub not_persisted: Vec<String>,
-    /// Number of nodes that were asked.
+    /// Number of nodes that were queried.
     pub nodes: u64,
     /// Number of nodes that failed.
     pub errors: u64,
-    /// Number of nodes that answered.
+    /// Number of nodes that responded.
     pub responses: u64,
 }
 
@@ -122,9 +122,9 @@ impl fmt::Debug for KeyReport {
     }
 }
 
-/// The addresses that a join could not reach, as one text.
+/// The errors for the addresses that a join could not reach.
 ///
-/// It has Serf's form (go-multierror's list), which scripts parse.
+/// The `Display` output matches Serf's format (a go-multierror list), because scripts parse it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct JoinFailures(pub Vec<String>);
 
@@ -145,11 +145,12 @@ impl fmt::Display for JoinFailures {
 
 impl std::error::Error for JoinFailures {}
 
-/// An error of a cluster. The texts are Serf's if it has the same error, as clients and scripts compare them.
+/// An error from a cluster. Where Serf has an equivalent error, the message is identical, because clients and scripts match on
+/// it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClusterError {
-    /// Name and payload of an event together exceed the limit.
+    /// The combined size of the event's name and payload exceeds the limit.
     #[error("user event exceeds configured limit of {0} bytes before encoding")]
     EventTooLarge(usize),
     /// The encoded event exceeds the limit.
@@ -158,10 +159,10 @@ pub enum ClusterError {
     /// Names with this prefix are reserved for internal queries.
     #[error("Queries cannot contain the '_serf_' prefix")]
     ReservedQueryName,
-    /// The query has more filters than this.
+    /// The query has more filters than the limit allows.
     #[error("a query can have at most {0} filters")]
     TooManyFilters(usize),
-    /// A filter of the query is no valid expression, or all together take too much work.
+    /// A query filter is not a valid regular expression, or the filters together are too expensive.
     #[error("invalid filter: {0}")]
     InvalidFilter(String),
     /// The query requests outcomes, but its filters select no member. The query was not sent.
@@ -185,62 +186,62 @@ pub enum ClusterError {
     /// This node is sending queries as fast as its rate limits allow.
     #[error("query rate limit reached: try again shortly")]
     QueryRateExceeded,
-    /// Too many queries of this node have not ended.
+    /// This node has too many outstanding queries.
     #[error("{0} queries are still open; wait for some to complete, or use a shorter timeout")]
     TooManyQueries(usize),
-    /// No query with this ID is waiting for an answer.
+    /// No query with this ID is awaiting a response.
     #[error("No pending queries matching ID")]
     UnknownQuery,
-    /// This node has already answered the query.
+    /// This node has already responded to the query.
     #[error("failed to respond to key query: response already sent")]
     AlreadyResponded,
     /// The query's deadline has passed.
     #[error("failed to respond to key query: response is past the deadline")]
     ResponsePastDeadline,
-    /// The encoded answer exceeds the limit.
+    /// The encoded response exceeds the limit.
     #[error("failed to respond to key query: response exceeds limit of {0} bytes")]
     ResponseTooLarge(usize),
     /// The encoded tags exceed the limit.
     #[error("Encoded length of tags exceeds limit of {0} bytes")]
     TagsTooLarge(usize),
-    /// The tags could not be written to their file, so they have not changed.
+    /// The tags file could not be written, so the tags are unchanged.
     #[error("Error writing tags file: {0}")]
     TagsNotWritten(String),
     /// The key is not valid base64.
     #[error("illegal base64 data at input byte {0}")]
     InvalidBase64(usize),
-    /// Some nodes could not do the key operation.
+    /// The key operation failed on some nodes.
     #[error("{failed}/{nodes} nodes reported failure")]
     KeyFailures {
         /// Number of nodes that failed.
         failed: u64,
-        /// Number of nodes that were asked.
+        /// Number of nodes that were queried.
         nodes: u64,
     },
-    /// Some nodes did not answer the key operation.
+    /// Some nodes did not respond to the key operation.
     #[error("{responses}/{nodes} nodes reported success")]
     KeyUnanswered {
-        /// Number of nodes that answered.
+        /// Number of nodes that responded.
         responses: u64,
-        /// Number of nodes that were asked.
+        /// Number of nodes that were queried.
         nodes: u64,
     },
     /// A leave is already under way.
     #[error("Leave already in progress")]
     LeaveInProgress,
-    /// The removal of a node could not be sent to the others in time.
+    /// Broadcasting a node's removal timed out.
     #[error("timed out broadcasting node removal")]
     RemovalTimedOut,
-    /// The new tags could not be sent to the others in time.
+    /// Broadcasting the new tags timed out.
     #[error("timeout waiting for update broadcast")]
     UpdateTimedOut,
-    /// The cluster has not reported the end of an operation within this time.
+    /// The cluster did not complete the operation within the time limit.
     #[error("timed out: the operation did not complete within {0:?}")]
     NotEnded(Duration),
     /// The cluster's protocol version does not support the request.
     #[error("feature not supported at current protocol version")]
     NotSupported,
-    /// Another error of an embedder's own cluster, in words for the client.
+    /// Any other error from a custom backend. The message is sent to the client.
     #[error("{0}")]
     Other(String),
 }
@@ -250,7 +251,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn join_failures_read_as_the_reference_writes_them() {
+    fn join_failure_format_matches_serf() {
         let one = JoinFailures(vec!["Failed to join 127.0.0.1: x".to_owned()]);
         assert_eq!(
             one.to_string(),

@@ -1,10 +1,9 @@
-//! The tags of a member, stored as they are encoded on the wire, except that texts are in the form of [`lossless`].
+//! Member tags, stored in their wire encoding except that strings use the [`lossless`] encoding.
 //!
-//! In a cluster of thousands every member has tags, usually only a few. So the encoded bytes are kept in one piece and
-//! decoded for each use.
+//! A cluster can have thousands of members, each usually with only a few tags. To save memory, the tags are kept in a single
+//! allocation and decoded on each access.
 //!
-//! Source of the encoding: hashicorp/serf, `serf/serf.go` (`encodeTags`): a magic byte, then a MsgPack map in the old
-//! form.
+//! The encoding is a magic byte followed by a legacy MessagePack map. Source: `encodeTags` in `serf/serf.go` of hashicorp/serf.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,32 +15,32 @@ use crate::util::msgpack;
 use crate::util::msgpack::RawWriter;
 use crate::util::msgpack::value::Text;
 
-/// First byte of encoded tags. Very old nodes send only their role, which never begins with it.
+/// First byte of encoded tags. Very old nodes send only their role, which never starts with this byte.
 const MAGIC: u8 = 255;
-/// The encoded form of no tags.
+/// The encoding of an empty set of tags.
 const NO_TAGS: [u8; 2] = [MAGIC, 0x80];
 
-/// A node's metadata in gossip does not contain valid tags.
+/// A node's gossip metadata does not contain valid tags.
 #[derive(Debug, thiserror::Error)]
 #[error("malformed tags: {0}")]
 pub struct TagsError(String);
 
-/// The tags of a member: pairs of key and value, ordered by key.
+/// A member's tags: name-value pairs, ordered by name.
 ///
-/// Invariant: the encoded map has unique keys in order, in the shortest form. Without tags this is `None`.
+/// Invariant: the encoded map has unique, sorted keys and uses the shortest encoding. An empty set is stored as `None`.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Tags(Option<Box<[u8]>>);
 
 impl Tags {
-    /// No tags.
+    /// Creates an empty set of tags.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Reads a node's metadata in gossip. Without the magic byte they are the role alone, as very old nodes send it.
+    /// Decodes a node's gossip metadata. Metadata without the magic byte is a bare role, as sent by very old nodes.
     ///
     /// # Errors
-    /// [`TagsError`] if the metadata are not a map of texts.
+    /// Returns [`TagsError`] if the metadata is not a map of strings.
     pub fn from_meta(meta: &[u8]) -> Result<Self, TagsError> {
         let Some((&MAGIC, map)) = meta.split_first() else {
             return Ok([("role", lossless::from_bytes(meta))].into_iter().collect());
@@ -52,7 +51,7 @@ impl Tags {
         Ok(Self::pack(&mut pairs))
     }
 
-    /// These tags as a node's metadata in gossip.
+    /// Encodes the tags as gossip metadata.
     pub fn to_meta(&self) -> Box<[u8]> {
         if lossless::is_plain(self.encoded()) {
             return self.encoded().into();
@@ -61,7 +60,7 @@ impl Tags {
         encode(pairs.map(|(key, value)| (lossless::to_bytes(key), lossless::to_bytes(value))))
     }
 
-    /// The encoded form, in which texts are in the form of [`lossless`]. It usually equals the node's metadata.
+    /// Returns the internal encoding, in which strings use the [`lossless`] encoding. This usually equals the gossip metadata.
     pub(super) fn encoded(&self) -> &[u8] {
         self.0.as_deref().unwrap_or(&NO_TAGS)
     }
@@ -72,8 +71,8 @@ impl Tags {
         tags.find(|(have, _)| *have == key).map(|(_, value)| value)
     }
 
-    /// These tags without some and with others, which replace existing ones. The time is that of sorting all tags;
-    /// setting them one by one would take quadratic time.
+    /// Returns a copy with the tags in `removed` deleted and the tags in `set` added or overwritten. This takes O(n log n) time,
+    /// whereas setting tags one at a time is quadratic.
     pub fn changed<'a>(
         &'a self,
         removed: impl IntoIterator<Item = &'a str>,
@@ -101,7 +100,7 @@ impl Tags {
         found
     }
 
-    /// The tags, ordered by key.
+    /// Iterates over the tags in name order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (&str, &str)> {
         let mut map = self.encoded().get(1..).unwrap_or_default();
         let count = rmp::decode::read_map_len(&mut map).unwrap_or(0);
@@ -113,7 +112,7 @@ impl Tags {
         self.iter().len()
     }
 
-    /// Whether there is no tag.
+    /// Whether there are no tags.
     pub const fn is_empty(&self) -> bool {
         self.0.is_none()
     }
@@ -134,7 +133,7 @@ fn encode<T: AsRef<[u8]>>(pairs: impl ExactSizeIterator<Item = (T, T)>) -> Box<[
     out.into()
 }
 
-/// Takes the first text of the encoded bytes.
+/// Decodes a string from the front of `encoded` and advances past it.
 fn take_text<'a>(encoded: &mut &'a [u8]) -> &'a str {
     let all: &'a [u8] = encoded;
     match rmp::decode::read_str_from_slice(all) {
@@ -215,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn many_changes_at_once_take_no_longer_than_sorting() {
+    fn bulk_tag_changes_are_not_quadratic() {
         let tags: Tags = [("a", "1"), ("b", "2"), ("c", "3")].into_iter().collect();
         let changed = tags.changed(["b", "x"], [("c", "4"), ("d", "5"), ("c", "6")]);
         let expected = [("a", "1"), ("c", "6"), ("d", "5")];
@@ -230,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn they_come_after_the_magic_byte() {
+    fn tag_metadata_starts_with_magic_byte() {
         let tags: Tags = [("role", "web")].into_iter().collect();
         let meta = tags.to_meta();
         assert_eq!(*meta, *b"\xff\x81\xa4role\xa3web");
@@ -253,7 +252,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn all_come_back(pairs in proptest::collection::btree_map(".{0,40}", ".{0,300}", 0..20)) {
+        fn arbitrary_tags_round_trip(pairs in proptest::collection::btree_map(".{0,40}", ".{0,300}", 0..20)) {
             let tags: Tags = pairs.iter().collect();
             prop_assert_eq!(tags.len(), pairs.len());
             let have: Vec<_> = tags.iter().collect();

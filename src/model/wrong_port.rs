@@ -36,7 +36,7 @@ struct Request<'a> {
 /// The header of an RPC response.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Answer<'a> {
+struct RpcHeader<'a> {
     error: &'a str,
     seq: u64,
 }
@@ -47,7 +47,7 @@ pub(crate) fn no_rpc(bytes: &[u8], here: &str, rpc: &str) -> Option<Vec<u8>> {
     let mut answer = Vec::new();
     let error = &format!("this is the {here} port; RPC is at {rpc}");
     let seq = request.seq;
-    msgpack::write(&mut answer, &Answer { error, seq }).ok()?;
+    msgpack::write(&mut answer, &RpcHeader { error, seq }).ok()?;
     (&*request.command == "handshake").then_some(answer)
 }
 
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_handshake_is_answered() {
+    fn only_rpc_handshake_gets_wrong_port_error() {
         let answer = no_rpc(
             b"\x82\xa7Command\xa9handshake\xa3Seq\x07\x81",
             "HTTP",

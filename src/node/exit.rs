@@ -1,28 +1,28 @@
-//! Why a node ends, and the signals that ask it to.
+//! Exit reasons and termination signals.
 
 use std::io;
 
-/// The signals with which people and service managers end a program: SIGINT and SIGTERM. Pass them to
+/// The conventional termination signals, `SIGINT` and `SIGTERM`. Pass them to
 /// [`Server::watch_signals`](super::Server::watch_signals).
 pub const END_SIGNALS: [i32; 2] = [signal_hook::consts::SIGINT, signal_hook::consts::SIGTERM];
 
-/// How a node ended that was asked to.
+/// How a node exited after a requested shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exit {
-    /// It has left the cluster, because a client, a signal or the program wanted it.
+    /// The node left the cluster gracefully, at the request of a client, a signal or the application.
     Left,
-    /// It was stopped without leaving. To the others it has failed.
+    /// The node stopped without leaving, so other members will consider it failed.
     Stopped,
 }
 
-/// Why a node ended that nobody asked to.
+/// An error that stopped a node unexpectedly.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RunError {
-    /// The system's poll failed.
+    /// Polling for I/O events failed.
     #[error("failed to poll for events: {0}")]
     Poll(#[from] io::Error),
-    /// The cluster has decided that another node owns this node's name.
+    /// The node lost a name conflict with another node.
     #[error("{0}")]
     Evicted(String),
 }

@@ -1,7 +1,7 @@
-//! The node's files: passes the node's changes to a helper thread and returns the results to the node.
+//! Persistence of the keyring, tags and snapshot files on a helper thread.
 //!
-//! The thread does one job at a time. Further changes wait in the node, which merges them, so a slow disk costs the loop
-//! no time and the node no memory. Keys and tags may be secret, so only the owner can read new files.
+//! The thread runs one write at a time. Further changes are coalesced in the node, so a slow disk neither stalls the event loop
+//! nor builds up a queue. Encryption keys and tags may be secret, so new files are readable only by their owner.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind, Read, Write};
@@ -18,7 +18,7 @@ mod place;
 pub(crate) mod regular_file;
 mod replace;
 
-use self::place::Place;
+use self::place::ResolvedPath;
 pub(crate) use self::place::Target;
 pub(crate) use self::regular_file::at;
 pub(crate) use self::replace::{Access, replace, try_replacing};
@@ -29,21 +29,21 @@ use crate::reactor::helpers::Helpers;
 use crate::serf::{AfterLeave, FileCommand, Serf, SerfConfig, Snapshot, SnapshotCommand};
 use crate::util::lossless;
 
-/// How long a node waits for a slow disk before it ends.
+/// How long shutdown waits for pending writes.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The node's files.
+/// The node's persistent files.
 pub(crate) struct Files {
     keyring: PathBuf,
     tags: PathBuf,
-    /// `None` also while the thread works with it.
+    /// `None` if there is no snapshot, or while the helper thread owns the file.
     snapshot: Option<SnapshotFile>,
-    /// Its jobs return the snapshot's file, if they worked with it, and the result.
+    /// Each job returns its result, along with the snapshot file if it took ownership of it.
     disk: Helpers<(Option<SnapshotFile>, io::Result<()>)>,
 }
 
 impl Files {
-    /// Keeps the files that are configured. Reads the snapshot into the configuration.
+    /// Sets up the configured files and loads the snapshot into `config`.
     pub(crate) fn open(
         now: Instant,
         config: &mut SerfConfig,
@@ -56,7 +56,7 @@ impl Files {
             (snapshot, config.snapshot) = (Some(file), Some(content));
         }
         Ok(Self {
-            // The node changes only files that are configured.
+            // The default paths are never used, because the node only writes files that are configured.
             keyring: config.keyring_file.clone().unwrap_or_default(),
             tags: config.tags_file.clone().unwrap_or_default(),
             snapshot,
@@ -64,7 +64,7 @@ impl Files {
         })
     }
 
-    /// Wakes this loop when [`carry_out`](Self::carry_out) has something to do. Call this before the first change.
+    /// Sets the waker that signals when [`carry_out`](Self::carry_out) has work to do. Call this before the first write.
     pub(super) fn set_waker(&mut self, waker: Arc<Waker>) {
         self.disk = Helpers::new("disk", 1, Some(waker));
     }
@@ -83,7 +83,7 @@ impl Files {
             FileCommand::Keyring(ring) => (self.keyring.clone(), ring.to_json()),
             FileCommand::Tags(tags) => (self.tags.clone(), to_json(&tags)),
         };
-        // There may be keys in it.
+        // The contents may include encryption keys.
         let text = Zeroizing::new(text);
         self.disk.start(move |thread| {
             let replaced = thread.and_then(|()| replace(&path, text.as_bytes(), Access::Secret));
@@ -91,7 +91,7 @@ impl Files {
         });
     }
 
-    /// Passes the result of a change to the node.
+    /// Reports the result of a write to the node.
     fn finish_job(
         &mut self,
         now: Instant,
@@ -122,7 +122,7 @@ impl FileKeeper<Serf> for Files {
         }
     }
 
-    /// Gives up on a hanging disk after [`FINISH_TIMEOUT`].
+    /// Gives up after [`FINISH_TIMEOUT`] if the disk hangs.
     fn finish(&mut self, now: Instant, serf: &mut Serf) {
         let deadline = now + FINISH_TIMEOUT;
         serf.flush_snapshot(now);
@@ -142,24 +142,24 @@ impl FileKeeper<Serf> for Files {
     }
 }
 
-/// Most bytes of a snapshot that are read: more than one of 100,000 nodes has.
+/// Maximum bytes read from a snapshot, which is enough for more than 100,000 nodes.
 const READ_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
-/// The snapshot's file: carries out the commands of [`serf::snapshot`](crate::serf::snapshot).
+/// The snapshot file, which executes the commands from [`serf::snapshot`](crate::serf::snapshot).
 ///
-/// It is locked, as two agents with one snapshot would each find the other's cluster after a restart. Before it appends, it
-/// checks that the open file is still the one at its path, as appending to a removed file would lose data without an error.
-/// After a failed write the core replaces the file.
+/// The file is locked, because two agents sharing a snapshot would each rejoin the other's cluster after a restart. Before each
+/// append, the open file is checked against its path, because appending to an unlinked file would silently lose data. After a
+/// failed write, the protocol core replaces the file.
 #[derive(Debug)]
 struct SnapshotFile {
     path: PathBuf,
-    /// Open for appending; `None` if it can't be written.
+    /// The file, opened for appending, or `None` if it is not writable.
     file: Option<File>,
 }
 
 impl SnapshotFile {
-    /// Opens the file, or creates an empty one, and reads it. If it exists but can't be written now, the node does without it:
-    /// the core tries again and again to replace it.
+    /// Opens or creates the file and reads it. An unwritable file is not fatal: the node starts anyway, and the protocol core
+    /// keeps trying to replace the file.
     fn open(now: Instant, path: &Path, after_leave: AfterLeave) -> io::Result<(Self, Snapshot)> {
         let (file, mut reader) = match open_locked(path) {
             Ok(file) => (Some(file.try_clone()?), Some(file)),
@@ -186,7 +186,7 @@ impl SnapshotFile {
         ))
     }
 
-    /// Carries out a command of the core.
+    /// Executes a command from the protocol core.
     fn carry_out(&mut self, command: SnapshotCommand) -> io::Result<()> {
         let result = match command {
             SnapshotCommand::Append(lines) => {
@@ -198,7 +198,7 @@ impl SnapshotFile {
         result.map_err(|error| at(&self.path, &error))
     }
 
-    /// The open file, if it is still the one at its path.
+    /// Returns the open file, provided that the path still refers to it.
     fn current(&self) -> io::Result<&File> {
         let there = fs::metadata(&self.path)?;
         let file = self.file.as_ref();
@@ -212,7 +212,7 @@ impl SnapshotFile {
 
     fn replace(&mut self, lines: &[u8]) -> io::Result<()> {
         if self.file.is_none() {
-            // Another agent may have it by now.
+            // Take the lock first, because another agent may be using the file by now.
             self.file = Some(open_locked(&self.path)?);
         }
         replace(&self.path, lines, Access::Secret)?;
@@ -226,7 +226,7 @@ impl SnapshotFile {
 /// Opens a snapshot for reading and appending, and locks it.
 fn open_locked(path: &Path) -> io::Result<File> {
     let flags = OFlags::RDWR | OFlags::APPEND | OFlags::CREATE;
-    lock(Place::find(path)?.open(flags, Access::Secret.mode())?)
+    lock(ResolvedPath::find(path)?.open(flags, Access::Secret.mode())?)
 }
 
 fn lock(file: File) -> io::Result<File> {
@@ -235,12 +235,12 @@ fn lock(file: File) -> io::Result<File> {
             ErrorKind::AlreadyExists,
             "in use by another agent; each agent needs its own file",
         )),
-        // Some network file systems have no locks.
+        // Some network file systems do not support locks.
         Ok(()) | Err(TryLockError::Error(_)) => Ok(file),
     }
 }
 
-/// Checks that no other agent uses the snapshot at this path, if there is one.
+/// Checks that no other agent has locked the snapshot at `path`, if the file exists.
 pub(crate) fn try_locking(path: &Path) -> io::Result<()> {
     match regular_file::open(path, OpenOptions::new().read(true)) {
         Ok(file) => lock(file).map(drop),
@@ -248,7 +248,7 @@ pub(crate) fn try_locking(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Whether an error says that the system does not let the agent write to a file, whose path may well be right.
+/// Whether an error means that writing is not possible or not permitted, even though the path may be correct.
 pub(crate) fn is_refusal(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -259,7 +259,7 @@ pub(crate) fn is_refusal(error: &io::Error) -> bool {
     )
 }
 
-/// Tags in Serf's form. JSON can't represent bytes that are not text.
+/// Formats tags like Serf's tags file. Invalid UTF-8 is replaced, because JSON cannot represent it.
 fn to_json(tags: &Tags) -> String {
     if tags.is_empty() {
         return "{}".to_owned();

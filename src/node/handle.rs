@@ -1,7 +1,7 @@
-//! Access to a node from other threads.
+//! Thread-safe access to a running node.
 //!
-//! A [`Handle`] puts jobs into a bounded queue and wakes the loop, which runs them with access to the cluster. The
-//! caller gets a [`Reply`] and may await it, wait for it or drop it. If the queue is full, the call fails at once.
+//! A [`Handle`] pushes jobs onto a bounded queue and wakes the event loop, which runs each job with access to the cluster. The
+//! caller gets a [`Reply`] that it can await, block on or drop. If the queue is full, the call fails immediately.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -19,10 +19,10 @@ use crate::cluster::Cluster;
 use crate::model::{ClusterError, Operation};
 use crate::util::log_ring::lock;
 
-/// Largest number of waiting jobs.
+/// Maximum number of queued jobs.
 pub(super) const JOBS_MAX: usize = 4096;
 
-/// A function that the loop's thread calls with the cluster.
+/// A closure that runs on the event loop thread with access to the cluster.
 type Call<C> = Box<dyn FnOnce(&mut C, Instant) + Send>;
 
 /// A queued call.
@@ -32,25 +32,25 @@ struct Job<C> {
     sends_event: bool,
 }
 
-/// Why a job was refused or has no result.
+/// The reason a job was rejected or produced no result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum HandleError {
-    /// Too many jobs wait already.
+    /// The job queue is full.
     #[error("the node's queue is full: {JOBS_MAX} jobs are pending; try again later")]
     Full,
-    /// The loop has ended.
+    /// The event loop has stopped.
     #[error("the node has stopped")]
     Stopped,
-    /// The job has not run within the time limit.
+    /// The job did not complete within the timeout.
     #[error("the node did not respond in time")]
     TimedOut,
-    /// The job panicked. The node goes on, unless the program was built with `panic = "abort"`.
+    /// The job panicked. The node keeps running, unless the binary was built with `panic = "abort"`.
     #[error("the job panicked")]
     Panicked,
 }
 
-/// Jobs for the loop.
+/// Jobs waiting for the event loop.
 struct Queue<C> {
     jobs: VecDeque<Job<C>>,
     closed: bool,
@@ -59,7 +59,7 @@ struct Queue<C> {
 struct Shared<C> {
     queue: Mutex<Queue<C>>,
     stop: AtomicBool,
-    /// Whether the loop has been woken and has not yet looked for jobs.
+    /// Whether a wakeup is pending, in which case further wakeups are skipped.
     woken: AtomicBool,
     waker: Arc<Waker>,
 }
@@ -67,15 +67,15 @@ struct Shared<C> {
 impl<C> Shared<C> {
     fn wake(&self) {
         if !self.woken.swap(true, Ordering::AcqRel) {
-            // This fails only after the end of the loop, when it needs no waking.
+            // This fails only after the event loop has shut down, when no wakeup is needed.
             let _ = self.waker.wake();
         }
     }
 }
 
-/// Access to a node from other threads. Clones belong to the same node.
+/// A thread-safe handle to a node. Clones refer to the same node.
 ///
-/// Each call wakes the loop, which runs the jobs in its next turn, in the order of the calls.
+/// Each call wakes the event loop, which runs the jobs in submission order during its next iteration.
 pub struct Handle<C>(Arc<Shared<C>>);
 
 impl<C> Clone for Handle<C> {
@@ -90,12 +90,11 @@ impl<C> fmt::Debug for Handle<C> {
     }
 }
 
-/// The result of a job, after the loop has run it: a future for asynchronous programs, and [`wait`](Self::wait) for
-/// others.
+/// The pending result of a job. Asynchronous code can `.await` it, and synchronous code can call [`wait`](Self::wait).
 #[derive(Debug)]
 pub struct Reply<T>(Arc<Mutex<Slot<T>>>);
 
-/// The place for the result of a job.
+/// State shared between the two halves of a one-shot channel.
 #[derive(Debug)]
 struct Slot<T> {
     result: Option<Result<T, HandleError>>,
@@ -103,10 +102,10 @@ struct Slot<T> {
     waker: Option<task::Waker>,
 }
 
-/// The loop's end of a [`Reply`]. Dropping it without an answer means that the loop has ended.
-struct Answer<T>(Arc<Mutex<Slot<T>>>);
+/// The sending half of a [`Reply`]. Dropping it without a result signals that the event loop has stopped.
+struct ReplySender<T>(Arc<Mutex<Slot<T>>>);
 
-impl<T> Answer<T> {
+impl<T> ReplySender<T> {
     fn give(&self, result: Result<T, HandleError>) {
         let mut slot = lock(&self.0);
         slot.result.get_or_insert(result);
@@ -118,7 +117,7 @@ impl<T> Answer<T> {
     }
 }
 
-impl<T> Drop for Answer<T> {
+impl<T> Drop for ReplySender<T> {
     fn drop(&mut self) {
         self.give(Err(HandleError::Stopped));
     }
@@ -147,18 +146,19 @@ impl Wake for Unpark {
 }
 
 impl<T> Reply<T> {
-    /// Blocks the thread until the result is there. Deadlocks on the node's own thread: use `.await` there.
+    /// Blocks until the result is available. This deadlocks on the node's own thread, where you must use `.await` instead.
     ///
     /// # Errors
-    /// [`HandleError::Stopped`] if the loop ended before it ran the job, and [`HandleError::Panicked`].
+    /// Returns [`HandleError::Stopped`] if the event loop stopped before running the job, or [`HandleError::Panicked`] if the
+    /// job panicked.
     pub fn wait(self) -> Result<T, HandleError> {
         self.wait_until(None)
     }
 
-    /// Waits for the result for at most this time.
+    /// Blocks until the result is available or `timeout` has elapsed.
     ///
     /// # Errors
-    /// As for [`wait`](Self::wait), and [`HandleError::TimedOut`], after which the job still runs.
+    /// Fails like [`wait`](Self::wait), or with [`HandleError::TimedOut`]. A timeout does not cancel the job.
     pub fn wait_for(self, timeout: Duration) -> Result<T, HandleError> {
         self.wait_until(Instant::now().checked_add(timeout))
     }
@@ -192,16 +192,17 @@ impl<C> Handle<C> {
         }))
     }
 
-    /// Ends the loop. Repeating it is harmless.
+    /// Stops the event loop. This is idempotent.
     pub fn stop(&self) {
         self.0.stop.store(true, Ordering::Release);
         self.0.wake();
     }
 
-    /// Calls `job` with the cluster and the time on the loop's thread. If it panics, only the reply is an error.
+    /// Runs `job` on the event loop thread, passing it the cluster and the current time. A panic in `job` is caught and reported
+    /// through the reply.
     ///
     /// # Errors
-    /// [`HandleError::Full`] and [`HandleError::Stopped`]. `job` is not called then.
+    /// Returns [`HandleError::Full`] or [`HandleError::Stopped`], in which case `job` is not run.
     pub fn call<T: Send + 'static>(
         &self,
         job: impl FnOnce(&mut C, Instant) -> T + Send + 'static,
@@ -218,9 +219,9 @@ impl<C> Handle<C> {
             result: None,
             waker: None,
         }));
-        let answer = Answer(Arc::clone(&slot));
+        let answer = ReplySender(Arc::clone(&slot));
         let job = move |cluster: &mut C, now| {
-            // A cluster is as usable after a panic as the job has left it.
+            // After a panic, the cluster remains in whatever state the job left it.
             let result = catch_unwind(AssertUnwindSafe(|| job(cluster, now)));
             answer.give(result.map_err(|_| HandleError::Panicked));
         };
@@ -238,17 +239,17 @@ impl<C> Handle<C> {
         Ok(Reply(slot))
     }
 
-    /// Whether the loop must end.
+    /// Whether a stop has been requested.
     pub(super) fn is_stopping(&self) -> bool {
         self.0.stop.load(Ordering::Acquire)
     }
 
-    /// Notes that the loop looks for jobs now, so that the next job wakes it again.
+    /// Clears the pending wakeup flag, so that the next job wakes the event loop again.
     pub(super) fn look(&self) {
         self.0.woken.store(false, Ordering::Release);
     }
 
-    /// Accepts no more jobs, and drops those that wait.
+    /// Rejects further jobs and drops the queued jobs.
     pub(super) fn close(&self) {
         let mut queue = lock(&self.0.queue);
         queue.closed = true;
@@ -280,10 +281,10 @@ impl<C: Cluster> Handle<C> {
         jobs.front().is_some_and(|job| job.can_run(cluster))
     }
 
-    /// Leaves the cluster gracefully, which ends the loop.
+    /// Leaves the cluster gracefully, then stops the event loop.
     ///
     /// # Errors
-    /// As for [`call`](Self::call).
+    /// Fails like [`call`](Self::call).
     pub fn leave(&self) -> Result<(), HandleError> {
         let leave = |cluster: &mut C, now| {
             cluster.start(now, Operation::Leave);

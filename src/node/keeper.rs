@@ -1,16 +1,16 @@
-//! What the server needs of those that keep a cluster's files.
+//! The interface between the server and a cluster's persistence layer.
 
 use std::time::Instant;
 
-/// Keeps the files of a cluster on disk.
+/// Persists a cluster's files to disk.
 pub(super) trait FileKeeper<C>: Send {
-    /// Starts the changes that the cluster wants, and passes the results of earlier ones to it. Never blocks. Returns
-    /// whether there were any. The loop is woken when there is a result.
+    /// Starts the writes that the cluster has requested and reports completed writes back to it, without blocking. Returns
+    /// whether any progress was made. The event loop is woken when a write completes.
     fn carry_out(&mut self, now: Instant, cluster: &mut C) -> bool;
 
-    /// Whether the cluster wants a change that can start now.
+    /// Whether the cluster has a write that can start now.
     fn is_pending(&self, cluster: &C) -> bool;
 
-    /// Writes all that is left, and waits for it, at the end of the loop.
+    /// Flushes all pending writes at shutdown, blocking until they complete.
     fn finish(&mut self, now: Instant, cluster: &mut C);
 }

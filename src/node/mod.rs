@@ -1,14 +1,15 @@
-//! Connects the parts of the loop: a cluster, its clients, their protocols, and the program around them.
+//! Connects a cluster to its clients, their protocols, and the embedding application.
 //!
-//! [`Node`] does no I/O and reads no clock. It owns the cluster and the [`Sessions`], and lends them to RPC, HTTP and DNS with
-//! each request. What the cluster says goes to clients, and what is for the program around it waits in a queue
-//! ([`poll_event`](Node::poll_event)). [`Server`] is a node on real sockets; the simulator drives the same [`Node`] with a
-//! simulated network and clock.
+//! [`Node`] is sans-I/O and never reads the clock. It owns the cluster and the [`Sessions`], and lends both to the RPC, HTTP and
+//! DNS modules for each request. Cluster outputs are routed to clients or queued for the application
+//! ([`poll_event`](Node::poll_event)). [`Server`] drives a node over real sockets, and the simulator drives the same [`Node`]
+//! with a simulated network and clock.
 //!
-//! One rule keeps the loop prompt: **when it waits, nothing is pending anywhere.** After every call that takes `&mut
-//! self`, the owner of a node polls [`poll_network`](Node::poll_network), [`poll_dirty`](crate::rpc::Connections::poll_dirty) and [`poll_close`](crate::rpc::Connections::poll_close) until
-//! they return `None`, and then sleeps no longer than [`poll_timeout`](Node::poll_timeout) allows.
-//! [`unmoved`](Node::unmoved) is called before each wait and names the output that was forgotten.
+//! One invariant keeps latency low: **the event loop never sleeps on pending work.** After every call that takes `&mut self`,
+//! the owner must call [`poll_network`](Node::poll_network), [`poll_dirty`](crate::rpc::Connections::poll_dirty) and
+//! [`poll_close`](crate::rpc::Connections::poll_close) until they return `None`, and then sleep no longer than
+//! [`poll_timeout`](Node::poll_timeout) allows. [`unmoved`](Node::unmoved) checks this invariant before each wait and identifies
+//! any output that was missed.
 
 #[cfg(feature = "reactor")]
 mod exit;
@@ -51,33 +52,33 @@ use crate::sessions::{
 use crate::util::address::RpcAddr;
 use crate::util::queue::pop_and_shrink;
 
-/// Events that are kept for an owner that does not poll them; then the oldest go.
+/// Maximum number of events queued for the application. Beyond this limit, the oldest events are dropped.
 pub const UNPOLLED_EVENTS_MAX: usize = 16 * 1024;
 
-/// An event for the program around the node.
+/// An event for the embedding application.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub enum NodeEvent {
-    /// An event of the cluster.
+    /// A cluster event.
     Event(Event),
     /// An answer to one of the program's queries, the result of one of its operations, a report of lost events, news of the seeds, or the end of the
     /// node. This is no [`Output::Event`].
     Output(Output),
-    /// This many events are missing before the next one, because they were not polled in time.
+    /// This many events were dropped because the application did not poll them in time.
     Dropped(u64),
-    /// The node has left the cluster, because a client or the program wanted it. The loop ends.
+    /// The node has left the cluster at the request of a client or the application. The event loop is stopping.
     Left,
     /// One of the watched signals arrived.
     Signal(i32),
-    /// Addresses were added to this machine or removed, if the owner [watches](Server::watch_addresses) them.
+    /// A local IP address was added or removed. Reported only after [`watch_addresses`](Server::watch_addresses).
     AddressesChanged,
-    /// An event of a child process, with the number from its [`ChildSpec`](crate::reactor::ChildSpec).
+    /// An event from a child process, identified by the number in its [`ChildSpec`](crate::reactor::ChildSpec).
     #[cfg(all(unix, feature = "reactor"))]
     Child(u64, crate::reactor::ChildEvent),
-    /// A packet arrived for multicast DNS.
+    /// A multicast DNS packet arrived.
     #[cfg(feature = "mdns")]
     Multicast {
-        /// The socket on which it arrived.
+        /// The socket that received the packet.
         via: crate::mdns::Via,
         /// The sender.
         from: std::net::SocketAddr,
@@ -87,7 +88,7 @@ pub enum NodeEvent {
 }
 
 impl NodeEvent {
-    /// Whether others can cause any number of them.
+    /// Whether peers or clients can trigger this kind of event without limit. Such events are dropped first on overflow.
     const fn may_be_dropped(&self) -> bool {
         match self {
             Self::Event(_) => true,
@@ -103,7 +104,7 @@ impl NodeEvent {
     }
 }
 
-/// A cluster, its clients with their protocols, and the events for the program around them.
+/// A sans-I/O node: a cluster, its client sessions, and an event queue for the application.
 pub struct Node<C> {
     cluster: C,
     pub(crate) sessions: Sessions,
@@ -112,26 +113,26 @@ pub struct Node<C> {
     http: Option<HttpServer>,
     #[cfg(feature = "dns")]
     dns: Option<Dns>,
-    /// Events that the owner has not polled.
+    /// Events that the application has not polled yet.
     events: VecDeque<NodeEvent>,
-    /// Whether events of the cluster are among them. Many owners do not need them.
+    /// Whether cluster events are queued too. Many applications do not need them.
     keeps_events: bool,
-    /// Number of events that the owner has had an opportunity to poll.
+    /// Number of queued events that the application has already had a chance to poll.
     offered: usize,
-    /// Number of events that were dropped since the owner was last told.
+    /// Number of events dropped since the last `Dropped` event.
     dropped: u64,
     /// Whether the node has left.
     has_left: bool,
-    /// Why it was evicted, if it was.
+    /// The reason for the node's eviction, if it was evicted.
     evicted: Option<String>,
-    /// Whether a client made it leave.
+    /// Whether a client requested the leave.
     left_by_client: bool,
-    /// Where RPC is, for clients that look for it at another port.
+    /// The RPC address, which is reported to RPC clients that connect to the wrong port.
     pub(crate) rpc_address: Option<RpcAddr>,
 }
 
 impl<C: Cluster> Node<C> {
-    /// Creates a node and passes on the outputs that the cluster already has.
+    /// Creates a node and dispatches any outputs that the cluster already has.
     pub fn new(now: Instant, cluster: C, mut sessions: Sessions) -> Self {
         #[cfg(all(unix, feature = "reactor"))]
         {
@@ -158,50 +159,50 @@ impl<C: Cluster> Node<C> {
         node
     }
 
-    /// Sets the clock that measures shares of the loop's time. By default they are simulated.
+    /// Sets the clock that measures time slices. The default clock is simulated.
     pub fn set_clock(&mut self, clock: Clock) {
         self.cluster.set_clock(clock);
         self.sessions.set_clock(clock);
     }
 
-    /// The cluster.
+    /// Returns the cluster.
     pub const fn cluster(&self) -> &C {
         &self.cluster
     }
 
-    /// Its clients, with their figures.
+    /// Returns the client sessions and their statistics.
     pub const fn sessions(&self) -> &Sessions {
         &self.sessions
     }
 
-    /// What RPC keeps of its clients.
+    /// Returns the RPC-specific client state.
     pub const fn rpc(&self) -> &Rpc {
         &self.rpc
     }
 
-    /// Lets clients of this node speak HTTP.
+    /// Enables the HTTP API.
     #[cfg(feature = "http")]
     pub fn set_http(&mut self, http: HttpServer) {
         self.http = Some(http);
     }
 
-    /// Answers questions about members over DNS.
+    /// Enables member lookups over DNS.
     #[cfg(feature = "dns")]
     pub fn set_dns(&mut self, dns: Dns) {
         self.dns = Some(dns);
     }
 
-    /// What the program adds to `stats`.
+    /// Returns the `stats` values supplied by the application, for modification.
     pub const fn owner_stats(&mut self) -> &mut OwnerStats {
         &mut self.sessions.owner
     }
 
-    /// Makes [`poll_event`](Self::poll_event) return events of the cluster too.
+    /// Makes [`poll_event`](Self::poll_event) also return cluster events.
     pub fn enable_events(&mut self) {
         self.keeps_events = true;
     }
 
-    /// The next event for the program.
+    /// Returns the next event for the application.
     pub fn poll_event(&mut self) -> Option<NodeEvent> {
         if self.dropped > 0 {
             return Some(NodeEvent::Dropped(std::mem::take(&mut self.dropped)));
@@ -211,7 +212,7 @@ impl<C: Cluster> Node<C> {
         event
     }
 
-    /// Keeps an event for the program.
+    /// Queues an event for the application.
     pub fn tell(&mut self, event: NodeEvent) {
         match &event {
             NodeEvent::Left => self.has_left = true,
@@ -227,7 +228,7 @@ impl<C: Cluster> Node<C> {
         self.events.push_back(event);
     }
 
-    /// Notes the end of the loop's turn, after which the owner can poll the events.
+    /// Records the end of an event loop iteration, after which the application can poll the queued events.
     fn end_turn(&mut self, took: Duration) {
         let stats = self.owner_stats();
         stats.turn_times.add(took);
@@ -235,19 +236,19 @@ impl<C: Cluster> Node<C> {
         self.offered = self.events.len();
     }
 
-    /// Whether the node has left the cluster or was evicted, so that its loop must end.
+    /// Whether the node has left the cluster or been evicted, in which case the event loop must stop.
     pub const fn has_ended(&self) -> bool {
         self.has_left || self.evicted.is_some()
     }
 
-    /// Changes the cluster from outside, and passes its outputs to clients and application.
+    /// Runs `change` on the cluster, then dispatches the resulting outputs to clients and the application.
     pub fn with_cluster<R>(&mut self, now: Instant, change: impl FnOnce(&mut C) -> R) -> R {
         let result = change(&mut self.cluster);
         self.settle(now);
         result
     }
 
-    /// Handles an event of the network.
+    /// Handles a network event.
     pub fn handle_network(&mut self, now: Instant, event: NetworkEvent<'_>) {
         self.cluster.handle_network(now, event);
         self.settle(now);
@@ -266,14 +267,14 @@ impl<C: Cluster> Node<C> {
         let forgotten = self.sessions.end_overdue(&mut self.cluster);
         if !forgotten.is_empty() {
             for output in forgotten {
-                self.tell_who_waits(output);
+                self.route_output(output);
             }
             self.settle(now);
         }
     }
 
-    /// When to call [`handle_timeout`](Self::handle_timeout) next. This is at once if something waits for the next
-    /// turn.
+    /// Returns when [`handle_timeout`](Self::handle_timeout) should be called next. The time is already due if work was deferred
+    /// to the next event loop iteration.
     pub fn poll_timeout(&self) -> Option<Instant> {
         let cluster = self.cluster.poll_timeout();
         let clients = self.sessions.poll_timeout();
@@ -285,13 +286,13 @@ impl<C: Cluster> Node<C> {
         [cluster, clients, rpc, http].into_iter().flatten().min()
     }
 
-    /// The cluster's next command for the network.
+    /// Returns the cluster's next network command.
     pub fn poll_network(&mut self) -> Option<NetworkCommand> {
         self.cluster.poll_network()
     }
 
-    /// The output that should have been polled, unless [`has_work`](Self::has_work) covers it. It is `None` unless the
-    /// owner of the node has forgotten something.
+    /// Describes an output that should have been polled but is not covered by [`has_work`](Self::has_work). Any result other
+    /// than `None` indicates a bug in the node's driver.
     pub fn unmoved(&mut self) -> Option<&'static str> {
         let output = self.cluster.poll_output();
         let output = output.map(|_| "an output of the cluster");
@@ -299,30 +300,30 @@ impl<C: Cluster> Node<C> {
         output.or_else(|| network.map(|_| "a command for the network"))
     }
 
-    /// Whether something waits for the next turn, so that the loop must not sleep.
+    /// Whether work is pending, in which case the event loop must not sleep.
     pub fn has_work(&self) -> bool {
         self.has_ready()
             || self.rpc.has_log()
             || self.connections().has_unsent()
-            || self.has_untold()
+            || self.has_unseen_events()
     }
 
-    /// Whether there are events that the owner had no chance to poll.
-    fn has_untold(&self) -> bool {
+    /// Whether there are events that the application has not had a chance to poll.
+    fn has_unseen_events(&self) -> bool {
         self.events.len() > self.offered
     }
 
-    /// The connections of its clients.
+    /// Returns the client connections.
     pub const fn connections(&self) -> &Connections {
         &self.sessions.connections
     }
 
-    /// The connections, for the owner of their sockets.
+    /// Returns the client connections mutably, for use by the socket layer.
     pub const fn connections_mut(&mut self) -> &mut Connections {
         &mut self.sessions.connections
     }
 
-    /// Handles a new client.
+    /// Registers a new client connection.
     pub fn accept(&mut self, now: Instant, peer: Peer, service: Service) -> SessionId {
         let accepted = self.connections_mut().accept(now, peer, service);
         self.settle(now);
@@ -335,13 +336,15 @@ impl<C: Cluster> Node<C> {
         self.settle(now);
     }
 
-    /// Lets a client's protocol handle what the client has sent, request by request, until its share is over. Then it continues
-    /// when the others have had their turn.
+    /// Processes a client's requests one at a time until its time slice expires. Any remaining requests are rescheduled behind
+    /// the other clients.
     fn converse(&mut self, now: Instant, id: SessionId, bytes: &[u8]) {
         let Some(service) = self.connections().service(id) else {
             return;
         };
-        if self.turn_away(id, service, bytes) || self.go_on_sending(now, id, service, bytes) {
+        if self.redirect_rpc_client(id, service, bytes)
+            || self.continue_sending(now, id, service, bytes)
+        {
             return;
         }
         let Some(input) = self.connections_mut().take_input(now, id, bytes) else {
@@ -355,7 +358,7 @@ impl<C: Cluster> Node<C> {
                 break;
             };
             used += length;
-            // Publish an event before the next request, so that a burst soon shows which subscribers are slow.
+            // Publish the event before handling the next request, so that slow subscribers are detected early in a burst.
             if std::mem::take(&mut self.sessions.has_new_event) {
                 self.pass_on(now);
             }
@@ -367,10 +370,11 @@ impl<C: Cluster> Node<C> {
         }
         let elsewhere = self.request_bytes(id, service);
         self.connections_mut().keep_rest(id, input, used, elsewhere);
-        self.rpc.keep_to_memory(&mut self.sessions);
+        self.rpc.enforce_memory_budget(&mut self.sessions);
     }
 
-    /// Handles the first part of a client's input. Returns the part's length, or `None` if it is incomplete or has to wait.
+    /// Passes input to the client's protocol. Returns the number of bytes consumed, or `None` if the request is incomplete or
+    /// deferred.
     fn handle_part(&mut self, id: SessionId, service: Service, input: &[u8]) -> Option<usize> {
         let (sessions, cluster) = (&mut self.sessions, &mut self.cluster);
         match service {
@@ -390,8 +394,9 @@ impl<C: Cluster> Node<C> {
         }
     }
 
-    /// Sends a client more of a list or of its stream. Returns whether there was one: then its requests wait.
-    fn go_on_sending(
+    /// Continues a client's in-progress list or stream. Returns whether there was one, in which case the client's requests must
+    /// wait.
+    fn continue_sending(
         &mut self,
         now: Instant,
         id: SessionId,
@@ -417,13 +422,13 @@ impl<C: Cluster> Node<C> {
             && let Some(http) = &mut self.http
             && http.feed(&mut self.sessions, id)
         {
-            self.rpc.keep_to_memory(&mut self.sessions);
+            self.rpc.enforce_memory_budget(&mut self.sessions);
             return true;
         }
         false
     }
 
-    /// Memory of a client's request that is arriving, besides its inbox, in bytes.
+    /// Returns the memory used by a client's partially received request outside its inbox, in bytes.
     fn request_bytes(&self, id: SessionId, service: Service) -> usize {
         #[cfg(feature = "http")]
         if service != Service::Rpc
@@ -434,8 +439,8 @@ impl<C: Cluster> Node<C> {
         0
     }
 
-    /// Tells a client where RPC is that looks for it at another port. Returns whether it did.
-    fn turn_away(&mut self, id: SessionId, service: Service, bytes: &[u8]) -> bool {
+    /// Reports the RPC address to an RPC client that has connected to the wrong port. Returns whether it did.
+    fn redirect_rpc_client(&mut self, id: SessionId, service: Service, bytes: &[u8]) -> bool {
         let here = match service {
             Service::Rpc => return false,
             Service::Http => "HTTP",
@@ -450,32 +455,32 @@ impl<C: Cluster> Node<C> {
         let Some(answer) = no_rpc(bytes, here, &rpc) else {
             return false;
         };
-        // The client closes the connection: Serf's may miss the answer if that happens here.
+        // Leave closing to the client, because Serf's client can miss the response if the server closes first.
         let connections = self.connections_mut();
         connections.append(id, |out: &mut Vec<u8>| out.extend(answer));
         true
     }
 
-    /// Answers a packet with a question about members.
+    /// Handles a DNS query packet and returns the response, if any.
     #[cfg(feature = "dns")]
     pub fn answer_packet(&mut self, source: dns::Source, packet: &[u8]) -> Option<Vec<u8>> {
         let dns = self.dns.as_mut()?;
         dns.answer(packet, source, &self.cluster)
     }
 
-    /// Handles that a client has closed its side.
+    /// Handles end of stream from a client.
     pub fn handle_eof(&mut self, now: Instant, id: SessionId) {
         self.connections_mut().handle_eof(now, id);
         self.settle(now);
     }
 
-    /// Handles that a client is gone.
+    /// Handles a client disconnecting.
     pub fn handle_gone(&mut self, now: Instant, id: SessionId) {
         self.connections_mut().handle_gone(id);
         self.settle(now);
     }
 
-    /// Continues with requests that had to wait for this turn. Call this once per turn. Returns whether there are more.
+    /// Resumes deferred requests, and returns whether more remain. Call this once per event loop iteration.
     pub fn handle_ready(&mut self, now: Instant) -> bool {
         self.continue_requests(now, true)
     }
@@ -484,12 +489,12 @@ impl<C: Cluster> Node<C> {
     pub(crate) fn continue_requests(&mut self, now: Instant, may_take_long: bool) -> bool {
         self.begin_turn();
         self.rpc.report_drops(&mut self.sessions);
-        Rpc::look_for_room(&mut self.sessions, &self.cluster);
+        Rpc::check_cluster_capacity(&mut self.sessions, &self.cluster);
         #[cfg(feature = "http")]
         if let Some(http) = &mut self.http {
             http.wake(now, &mut self.sessions, &self.cluster);
         }
-        // Each of them has much to do.
+        // Each of these clients has a backlog, so check the time slice after every client.
         let mut share = self.sessions.clients_share();
         for _ in 0..self.connections().ready_len() {
             if let Some(id) = self.rpc.poll_ready(&mut self.sessions) {
@@ -512,13 +517,13 @@ impl<C: Cluster> Node<C> {
         self.has_ready()
     }
 
-    /// Resets the limits of a turn.
+    /// Resets the per-iteration quotas.
     const fn begin_turn(&mut self) {
         self.sessions.begin_turn();
         self.rpc.begin_turn();
     }
 
-    /// Whether requests or streams wait for the next turn.
+    /// Whether any requests or streams have been deferred to the next event loop iteration.
     pub fn has_ready(&self) -> bool {
         #[cfg(feature = "http")]
         if let Some(http) = &self.http
@@ -528,7 +533,7 @@ impl<C: Cluster> Node<C> {
         }
         self.sessions.has_ready()
             || self.rpc.has_drops_to_report(&self.sessions)
-            || self.connections().waits_for_room() && self.cluster.has_room_for_event()
+            || self.connections().awaits_cluster_capacity() && self.cluster.has_room_for_event()
     }
 
     /// Sends new log lines to monitors.
@@ -536,9 +541,10 @@ impl<C: Cluster> Node<C> {
         self.rpc.handle_log(&mut self.sessions, now);
     }
 
-    /// Forgets clients that are gone, and passes on the cluster's outputs until there are none left.
+    /// Cleans up disconnected clients and dispatches all of the cluster's outputs.
     fn settle(&mut self, now: Instant) {
-        // Many clients may have ended together, each with an operation to cancel. The rest is done in the next turn.
+        // Many clients can disconnect together, each with an operation to cancel. Any left over are handled in the next
+        // iteration.
         let mut share = self.sessions.clients_share();
         while let Some(gone) = self.sessions.poll_gone(now, &mut self.cluster) {
             self.rpc.remove_client(&mut self.sessions, gone);
@@ -551,24 +557,24 @@ impl<C: Cluster> Node<C> {
             }
         }
         self.pass_on(now);
-        self.rpc.hand_out(&mut self.sessions, None);
+        self.rpc.flush_burst(&mut self.sessions, None);
         self.rpc.handle_log(&mut self.sessions, now);
     }
 
-    /// Passes on what the cluster says: events to all, the rest to who waits for it.
+    /// Dispatches the cluster's outputs. Events are published, and everything else goes to the requester.
     fn pass_on(&mut self, now: Instant) {
         self.connections_mut().now = now;
         while let Some(output) = self.cluster.poll_output() {
             match output {
                 Output::Event(event) => self.publish(now, event),
                 Output::EventsLost { sender, count } => self.publish_loss(now, sender, count),
-                output => self.tell_who_waits(output),
+                output => self.route_output(output),
             }
         }
     }
 
-    /// Passes on a reply to the client that asked, and anything else to the program.
-    fn tell_who_waits(&mut self, mut output: Output) {
+    /// Routes an output to the client that requested it, or to the application if no client did.
+    fn route_output(&mut self, mut output: Output) {
         log_failed_addresses(&mut output);
         let asker = self.sessions.asker(&output);
         if let Some((asker, body)) = asker {
@@ -583,12 +589,12 @@ impl<C: Cluster> Node<C> {
                 self.tell(NodeEvent::Left);
             }
             output if asker.is_none() => self.tell(NodeEvent::Output(output)),
-            // Only a client waits for it.
+            // The output was only for the client.
             _ => {}
         }
     }
 
-    /// Passes an event on to clients and the program.
+    /// Publishes an event to clients and the application.
     fn publish(&mut self, now: Instant, event: Event) {
         info!("agent: Received event: {event}");
         self.connections_mut().counters.events += 1;
@@ -622,13 +628,13 @@ impl<C: Cluster> Node<C> {
         self.tell(NodeEvent::Output(Output::EventsLost { sender, count }));
     }
 
-    /// Sends a client what it waits for.
+    /// Sends an output to the requesting client in that client's protocol.
     fn reply(&mut self, asker: RequestId, body: Body, output: &Output) {
         #[cfg(feature = "http")]
         if self.connections().service(asker.session) == Some(Service::Http) {
             if let Some(http) = &mut self.http {
                 http.handle_reply(&mut self.sessions, asker.session, output);
-                self.rpc.keep_to_memory(&mut self.sessions);
+                self.rpc.enforce_memory_budget(&mut self.sessions);
             }
             return;
         }
@@ -637,7 +643,7 @@ impl<C: Cluster> Node<C> {
     }
 }
 
-/// A join succeeds if it reaches one of its addresses. Then the others are a matter of the log.
+/// A join succeeds if it reaches any of its addresses. In that case, the failures are logged instead of returned.
 fn log_failed_addresses(output: &mut Output) {
     if let Output::Completed {
         outcome: Outcome::Joined {
@@ -660,7 +666,7 @@ mod tests {
     use crate::model::QueryId;
 
     #[test]
-    fn what_nobody_polls_is_bounded_and_the_owner_is_told() {
+    fn unpolled_events_are_bounded_and_drops_are_reported() {
         const TOO_MANY: u64 = 100;
         let now = Instant::now();
         let sessions = Sessions::new(now, Default::default(), Arc::default()).unwrap();
@@ -676,10 +682,14 @@ mod tests {
         assert_eq!(node.poll_event(), Some(NodeEvent::Dropped(TOO_MANY)));
         assert_eq!(node.poll_event(), Some(NodeEvent::Signal(1)));
         let oldest = Some(done(TOO_MANY + 1));
-        assert_eq!(node.poll_event(), oldest, "the oldest go first");
+        assert_eq!(
+            node.poll_event(),
+            oldest,
+            "the oldest events are dropped first"
+        );
         let rest = std::iter::from_fn(|| node.poll_event()).count();
         assert_eq!(rest, UNPOLLED_EVENTS_MAX - 2);
-        // There is room again.
+        // The queue has capacity again.
         node.tell(done(0));
         assert_eq!(
             [node.poll_event(), node.poll_event()],

@@ -1,12 +1,14 @@
-//! A node on real sockets: one mio `Poll`, one thread.
+//! The event loop: drives a node over real sockets, using one mio `Poll` on one thread.
 //!
-//! [`Server::run`] drives it until it is stopped. A host program with its own loop calls [`Server::turn`] instead.
+//! [`Server::run`] runs the event loop until the server stops. An application with its own event loop calls [`Server::turn`]
+//! instead.
 //!
-//! A turn first handles new data: once from every client and stream that has sent some, then packets, then a bounded
-//! number of new connections, each kind within its [share](crate::util::work). It fires timers and continues with requests
-//! that had to wait. Then it passes on outputs until there are none left. So a burst of requests is answered with one
-//! write, no turn takes longer than all shares together, and the loop never sleeps on work: if a share was used up, the
-//! next wait takes no time.
+//! Each iteration first handles input: one read from every ready client and stream, incoming packets, and a bounded number of
+//! new connections. Each class of input has its own [time slice](crate::util::work). The iteration then fires timers, resumes
+//! deferred requests, and finally dispatches outputs until none remain.
+//!
+//! As a result, the responses to a burst of requests go out in a single write, and an iteration takes no longer than the sum of
+//! its time slices. The event loop never sleeps on pending work: if a time slice expired, the next poll uses a zero timeout.
 
 mod turn;
 
@@ -58,75 +60,75 @@ const PACKETS: Token = Token(2);
 const STREAMS: Token = Token(3);
 const ADDRESSES: Token = Token(4);
 const QUESTIONS: Token = Token(5);
-/// Token ranges: clients from here on, listeners from 2^28, child pipes from 2^29, gossip streams from 2^30; multicast DNS has
-/// the end of the third.
+/// Token ranges: clients start here, listeners at 2^28, child pipes at 2^29 and gossip streams at 2^30. Multicast DNS uses the
+/// end of the child pipe range.
 const FIRST_CLIENT: usize = 6;
 const FIRST_LISTENER: usize = 1 << 28;
 const FIRST_CHILD: usize = 1 << 29;
 #[cfg(feature = "mdns")]
 const FIRST_MULTICAST: usize = FIRST_STREAM - crate::reactor::MulticastPort::TOKENS;
 const FIRST_STREAM: usize = 1 << 30;
-/// Largest number of events that one poll returns.
+/// Maximum number of readiness events per poll.
 const EVENTS_MAX: usize = 1024;
-/// Bytes read from a client per turn.
+/// Size of the shared read buffer, which also limits the bytes read from a client per event loop iteration.
 const SCRATCH_BYTES: usize = 64 * 1024;
-/// How long clients may take to read their last bytes when the server stops.
+/// How long clients have to read their remaining output when the server stops.
 const LAST_BYTES_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a client that asked the node to leave may take to close its connection. Serf's command line can miss the
-/// answer if the end of the connection comes right after it.
+/// How long to wait for a client that requested a leave to close its connection. Serf's CLI can miss the response if the
+/// connection closes immediately after it.
 const PARTING_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// Why a server could not be created.
+/// An error from creating a server.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ServerError {
-    /// The server can't listen on the address.
+    /// The server could not listen on the address.
     #[error(transparent)]
     Listen(#[from] ListenError),
-    /// The RPC server could not work with a value of its configuration.
+    /// The configuration contains an invalid value.
     #[error(transparent)]
     Config(#[from] InvalidField),
-    /// The system can't provide the event loop.
+    /// The operating system could not create the event loop's resources.
     #[error("failed to set up the event loop: {0}")]
     Loop(#[from] io::Error),
-    /// The gossip port can't be opened.
+    /// The gossip port could not be opened.
     #[error("cannot listen for gossip on {addr}: {source}")]
     Gossip {
         /// The configured address.
         addr: SocketAddr,
-        /// The system's error.
+        /// The underlying OS error.
         source: io::Error,
     },
-    /// The node's snapshot can't be read.
+    /// The node's snapshot could not be read.
     #[error("snapshot_path {0}")]
     Snapshot(#[source] io::Error),
-    /// The node can't work with its configuration.
+    /// The node's Serf configuration is invalid.
     #[cfg(feature = "serf")]
     #[error(transparent)]
     Serf(#[from] crate::serf::SerfError),
 }
 
-/// The stages of a server's end.
+/// The stages of server shutdown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Life {
+enum ShutdownState {
     Serving,
-    /// It accepts no clients and sends the last bytes to those that are connected.
+    /// No longer accepting clients, and flushing output to the connected clients.
     Stopping {
         until: Instant,
     },
-    /// All bytes are sent. Clients that are still connected have until then to close by themselves.
+    /// All output has been sent. The remaining clients have until the deadline to close their connections.
     Parting {
         until: Instant,
     },
     Stopped,
 }
 
-/// A node on the network: a cluster, the server of its clients, and the program around both.
+/// An event loop that runs a cluster node and serves its clients over real sockets.
 ///
-/// In a host program's own loop: wait until the descriptor ([`AsFd`], [`AsRawFd`]) is readable or
-/// [`poll_timeout`](Self::poll_timeout) has passed, call [`turn`](Self::turn) with a timeout of zero, and then
-/// [`poll_event`](Self::poll_event) until it returns `None`. This also works with edge-triggered polling: if a turn
-/// leaves work, `poll_timeout` returns zero.
+/// To integrate with another event loop, wait until the server's file descriptor ([`AsFd`], [`AsRawFd`]) is readable or
+/// [`poll_timeout`](Self::poll_timeout) has elapsed. Then call [`turn`](Self::turn) with a zero timeout, followed by
+/// [`poll_event`](Self::poll_event) until it returns `None`. This also works with edge-triggered polling, because `poll_timeout`
+/// returns zero whenever an iteration leaves work pending.
 ///
 /// ```
 /// use serfling::node::{NodeEvent, Server};
@@ -146,9 +148,9 @@ enum Life {
 pub struct Server<C> {
     poll: Poll,
     events: Events,
-    /// The last poll filled `events`, so there may be more.
+    /// Whether the last poll filled `events`, in which case more may be pending.
     more_events: bool,
-    /// Boxed, as moving something so large needs as much of the stack, and that stays resident.
+    /// Boxed because moving such a large value would use as much stack space, which then stays resident.
     node: Box<Node<C>>,
     files: Option<Box<dyn FileKeeper<C>>>,
     log: Arc<LogRing>,
@@ -159,7 +161,7 @@ pub struct Server<C> {
     children: Children,
     #[cfg(feature = "mdns")]
     multicast: Option<crate::reactor::MulticastPort>,
-    /// Where questions to the DNS server arrive as packets.
+    /// The UDP socket of the DNS server.
     questions: Option<PacketSocket>,
     signals: Option<Signals>,
     #[cfg(target_os = "linux")]
@@ -169,21 +171,21 @@ pub struct Server<C> {
     /// Whether jobs were served before clients the last time that both waited to send an event.
     jobs_go_first: bool,
     scratch: Vec<u8>,
-    life: Life,
+    life: ShutdownState,
     is_stop_deferred: bool,
 }
 
 #[cfg(feature = "serf")]
 impl Server<Serf> {
-    /// Creates a node of a Serf cluster with its gossip port. [`listen`](Self::listen) lets RPC clients in.
+    /// Creates a Serf cluster node and binds its gossip port. Call [`listen`](Self::listen) to accept RPC clients.
     ///
-    /// It listens at the address that the configuration announces. For port 0 the system chooses one. For a wildcard it
-    /// listens on all addresses and announces the one with which this machine reaches others.
+    /// The node binds to the configured advertise address. With port 0, the operating system chooses a port. With a wildcard
+    /// address, the node listens on all interfaces and advertises the source address of the default route.
     ///
-    /// It recovers from the snapshot, and a thread writes the configured files.
+    /// The node recovers its state from the snapshot, and writes the configured files on a helper thread.
     ///
     /// # Errors
-    /// [`ServerError::Gossip`], [`ServerError::Snapshot`], [`ServerError::Serf`], and those of [`new`](Self::new).
+    /// Returns [`ServerError::Gossip`], [`ServerError::Snapshot`], [`ServerError::Serf`], or any error from [`new`](Self::new).
     pub fn serf(mut config: SerfConfig, rpc: rpc::Config) -> Result<Self, ServerError> {
         let addr = config.advertise;
         let failed = |source| ServerError::Gossip { addr, source };
@@ -200,10 +202,11 @@ impl Server<Serf> {
         Self::at_port(port, config, AfterLeave::StayAway, rpc, Arc::default())
     }
 
-    /// Creates a node that gossips at a port, announced as configured. Recovers from the snapshot.
+    /// Creates a node that gossips on an already bound port and advertises the configured address. The node recovers its state
+    /// from the snapshot.
     ///
     /// # Errors
-    /// [`ServerError::Snapshot`], [`ServerError::Serf`], and those of [`new`](Self::new).
+    /// Returns [`ServerError::Snapshot`], [`ServerError::Serf`], or any error from [`new`](Self::new).
     pub(crate) fn at_port(
         port: GossipPort,
         mut config: SerfConfig,
@@ -244,10 +247,10 @@ impl Server<Serf> {
 }
 
 impl<C: Cluster> Server<C> {
-    /// Creates a server in front of `cluster`, without listeners. Monitors show the lines of `log`.
+    /// Creates a server for `cluster`, with no listeners. Monitors stream lines from `log`.
     ///
     /// # Errors
-    /// [`ServerError::Loop`], [`ServerError::Config`].
+    /// Returns [`ServerError::Loop`] if the event loop cannot be set up, or [`ServerError::Config`] if `config` is invalid.
     pub fn new(config: rpc::Config, cluster: C, log: Arc<LogRing>) -> Result<Self, ServerError> {
         let poll = Poll::new()?;
         let waker = Arc::new(Waker::new(poll.registry(), WAKER)?);
@@ -256,7 +259,7 @@ impl<C: Cluster> Server<C> {
         let mut node = Box::new(Node::new(now, cluster, sessions));
         node.set_clock(CLOCK);
         let log_waker = Arc::clone(&waker);
-        // This fails only after the end of the loop, when it needs no waking.
+        // This fails only after the event loop has shut down, when no wakeup is needed.
         log.set_waker(Box::new(move || drop(log_waker.wake())));
         Ok(Self {
             poll,
@@ -280,24 +283,25 @@ impl<C: Cluster> Server<C> {
             jobs_go_first: false,
             waker,
             scratch: vec![0; SCRATCH_BYTES],
-            life: Life::Serving,
+            life: ShutdownState::Serving,
             is_stop_deferred: false,
         })
     }
 
-    /// Listens for RPC clients on an address. Returns the bound address, with the port that the system chose for port 0.
+    /// Listens for RPC clients on `address`. Returns the bound address, including the assigned port if port 0 was requested.
     ///
     /// # Errors
-    /// [`ServerError::Listen`].
+    /// Returns [`ServerError::Listen`] if the address cannot be bound.
     pub fn listen(&mut self, address: &RpcAddr) -> Result<RpcAddr, ServerError> {
         self.listen_for(Service::Rpc, address)
     }
 
-    /// Listens on an address for clients of a service. Those of HTTP need `serve_http`, and those of DNS `serve_dns`, which
-    /// also ask by packets.
+    /// Listens on `address` for clients of the given service.
+    ///
+    /// HTTP also requires `serve_http`, and DNS requires `serve_dns`. DNS listens on both TCP and UDP.
     ///
     /// # Errors
-    /// [`ServerError::Listen`].
+    /// Returns [`ServerError::Listen`] if the address cannot be bound.
     pub fn listen_for(
         &mut self,
         service: Service,
@@ -331,36 +335,36 @@ impl<C: Cluster> Server<C> {
         Ok(local)
     }
 
-    /// Lets clients speak HTTP where [`listen_for`](Self::listen_for) says.
+    /// Serves the HTTP API on the addresses passed to [`listen_for`](Self::listen_for).
     ///
     /// # Errors
-    /// The field of the configuration with which it cannot work.
+    /// Returns the offending field if the configuration is invalid.
     #[cfg(feature = "http")]
     pub fn serve_http(&mut self, config: http::Config) -> Result<(), InvalidField> {
         self.node.set_http(HttpServer::new(Instant::now(), config)?);
         Ok(())
     }
 
-    /// Answers questions about members over DNS where [`listen_for`](Self::listen_for) says.
+    /// Serves member lookups over DNS on the address passed to [`listen_for`](Self::listen_for).
     #[cfg(feature = "dns")]
     pub fn serve_dns(&mut self, dns: Dns) {
         self.node.set_dns(dns);
     }
 
-    /// Uses this port for gossip. The cluster gets its packets and streams.
+    /// Uses `port` for gossip, delivering its packets and streams to the cluster.
     ///
     /// # Errors
-    /// The system refuses.
+    /// Fails if the sockets cannot be registered with the poller.
     pub fn open_gossip_port(&mut self, mut port: GossipPort) -> io::Result<()> {
         port.register(self.poll.registry(), PACKETS, STREAMS)?;
         self.network.port = Some(port);
         Ok(())
     }
 
-    /// Takes part in multicast DNS. Packets arrive as [`NodeEvent::Multicast`].
+    /// Enables multicast DNS. Packets are delivered as [`NodeEvent::Multicast`].
     ///
     /// # Errors
-    /// The system refuses.
+    /// Fails if the sockets cannot be registered with the poller.
     #[cfg(feature = "mdns")]
     pub fn open_multicast(&mut self, mut port: crate::reactor::MulticastPort) -> io::Result<()> {
         port.register(self.poll.registry(), FIRST_MULTICAST)?;
@@ -375,12 +379,14 @@ impl<C: Cluster> Server<C> {
             .find_map(|(listener, _)| listener.socket_address())
     }
 
-    /// Reports these signals as [`NodeEvent::Signal`] and disables their default action. [`run`](Self::run) leaves at them;
-    /// in a loop of your own, call [`leave`](Self::leave). Child processes need `SIGCHLD`, which reports their end. On Windows
-    /// Ctrl-C is [`SIGINT`](signal_hook::consts::SIGINT), and there are no others.
+    /// Reports the given signals as [`NodeEvent::Signal`] and disables their default action.
+    ///
+    /// [`run`](Self::run) leaves the cluster when a watched signal arrives. In your own event loop, call [`leave`](Self::leave)
+    /// instead. Include `SIGCHLD` if you start child processes, so that their exits are detected. On Windows, Ctrl-C is reported
+    /// as [`SIGINT`](signal_hook::consts::SIGINT), and no other signals exist.
     ///
     /// # Errors
-    /// The system refuses.
+    /// Fails if the signal handlers cannot be installed.
     pub fn watch_signals(&mut self, signals: &[i32]) -> io::Result<()> {
         let mut source = Signals::new(signals)?;
         self.poll
@@ -390,10 +396,10 @@ impl<C: Cluster> Server<C> {
         Ok(())
     }
 
-    /// Reports changes of this machine's addresses as [`NodeEvent::AddressesChanged`].
+    /// Reports changes to the host's IP addresses as [`NodeEvent::AddressesChanged`].
     ///
     /// # Errors
-    /// The system refuses, or can't tell.
+    /// Fails if the netlink socket cannot be opened, or on platforms other than Linux.
     pub fn watch_addresses(&mut self) -> io::Result<()> {
         #[cfg(target_os = "linux")]
         {
@@ -404,44 +410,44 @@ impl<C: Cluster> Server<C> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// A handle for other threads.
+    /// Returns a handle for accessing the node from other threads.
     pub fn handle(&self) -> Handle<C> {
         self.handle.clone()
     }
 
-    /// The log that monitors show.
+    /// Returns the log that is streamed to monitors.
     pub fn log(&self) -> Arc<LogRing> {
         Arc::clone(&self.log)
     }
 
-    /// A waker for other threads. It makes the loop take a turn.
+    /// Returns a waker that other threads can use to trigger an event loop iteration.
     pub fn waker(&self) -> Arc<Waker> {
         Arc::clone(&self.waker)
     }
 
-    /// The cluster, its RPC server and the events of both.
+    /// Returns the underlying sans-I/O node.
     pub const fn node(&self) -> &Node<C> {
         &self.node
     }
 
-    /// The same, for changes.
+    /// Returns the underlying sans-I/O node mutably.
     pub const fn node_mut(&mut self) -> &mut Node<C> {
         &mut self.node
     }
 
-    /// Changes the cluster from outside. Its outputs are passed on at the beginning of the next [`turn`](Self::turn),
-    /// for which [`poll_timeout`](Self::poll_timeout) returns zero.
+    /// Runs `change` on the cluster. Any resulting output is sent at the start of the next [`turn`](Self::turn), for which
+    /// [`poll_timeout`](Self::poll_timeout) returns zero.
     pub fn with_cluster<R>(&mut self, change: impl FnOnce(&mut C, Instant) -> R) -> R {
         let now = Instant::now();
         self.node.with_cluster(now, |cluster| change(cluster, now))
     }
 
-    /// Makes [`poll_event`](Self::poll_event) return cluster events too.
+    /// Makes [`poll_event`](Self::poll_event) also return cluster events.
     pub fn enable_events(&mut self) {
         self.node.enable_events();
     }
 
-    /// The next event for the owner.
+    /// Returns the next event for the application.
     pub fn poll_event(&mut self) -> Option<NodeEvent> {
         self.node.poll_event()
     }
@@ -452,13 +458,13 @@ impl<C: Cluster> Server<C> {
         self.children.start(self.poll.registry(), spec);
     }
 
-    /// Sends a signal to a child, by its number, and to all processes that it started.
+    /// Sends a signal to the process group of the child with the given number.
     #[cfg(unix)]
     pub fn signal_child(&mut self, number: u64, signal: i32) {
         self.children.signal(number, signal);
     }
 
-    /// Sends a packet for multicast DNS.
+    /// Sends a multicast DNS packet.
     #[cfg(feature = "mdns")]
     pub fn send_multicast(&mut self, transmit: &crate::mdns::Transmit) {
         if let Some(port) = &mut self.multicast {
@@ -466,19 +472,19 @@ impl<C: Cluster> Server<C> {
         }
     }
 
-    /// Leaves the cluster gracefully. [`NodeEvent::Left`] follows at the end.
+    /// Starts leaving the cluster gracefully. [`NodeEvent::Left`] is reported on completion.
     pub fn leave(&mut self) {
         self.with_cluster(|cluster, now| cluster.start(now, Operation::Leave));
     }
 
-    /// Stops the server: it accepts no more clients, sends the waiting data to those that are connected, and then
-    /// closes everything. Repeating it is harmless.
+    /// Starts shutting down: the server stops accepting clients, flushes pending output, and then closes all connections. This
+    /// is idempotent.
     pub fn stop(&mut self) {
-        if self.life == Life::Serving {
+        if self.life == ShutdownState::Serving {
             self.listeners.clear();
             let now = Instant::now();
             self.node.with_cluster(now, |cluster| cluster.shutdown(now));
-            self.life = Life::Stopping {
+            self.life = ShutdownState::Stopping {
                 until: now + LAST_BYTES_TIMEOUT,
             };
         }
@@ -492,30 +498,30 @@ impl<C: Cluster> Server<C> {
 
     /// Whether the server has begun to stop, or has stopped.
     pub fn is_stopping(&self) -> bool {
-        self.life != Life::Serving
+        self.life != ShutdownState::Serving
     }
 
-    /// Whether the server has stopped. [`turn`](Self::turn) does nothing then.
+    /// Whether the server has stopped, after which [`turn`](Self::turn) does nothing.
     pub fn is_stopped(&self) -> bool {
-        self.life == Life::Stopped
+        self.life == ShutdownState::Stopped
     }
 
-    /// Does the work that was requested since the last turn, waits up to `timeout` for events, and handles them. A signal that
-    /// interrupts the wait is no error.
+    /// Runs one event loop iteration: completes any pending work, waits up to `timeout` for I/O events, and handles them. A wait
+    /// that is interrupted by a signal is not an error.
     ///
     /// # Errors
-    /// [`RunError::Poll`]; in the last turn [`RunError::Evicted`], if that is why it is the last one.
+    /// Returns [`RunError::Poll`] if polling fails. If the node was evicted, the final iteration returns [`RunError::Evicted`].
     pub fn turn(&mut self, timeout: Option<Duration>) -> Result<(), RunError> {
         if self.is_stopped() {
             return Ok(());
         }
         let now = Instant::now();
-        self.move_outputs(now);
+        self.drain_outputs(now);
         self.wait(timeout)?;
         let now = Instant::now();
         self.take_in(now);
-        self.move_outputs(now);
-        self.go_on_stopping(now);
+        self.drain_outputs(now);
+        self.advance_shutdown(now);
         self.node.end_turn(now.elapsed());
         match &self.node.evicted {
             Some(reason) if self.is_stopped() => Err(RunError::Evicted(reason.clone())),
@@ -523,11 +529,13 @@ impl<C: Cluster> Server<C> {
         }
     }
 
-    /// Serves until the server is stopped or the node has left, and returns which of both. At the first of the
-    /// [watched](Self::watch_signals) signals the node leaves, and at a further one it stops at once. Other events are dropped.
+    /// Runs the event loop until the server is stopped or the node has left, and returns which of the two happened.
+    ///
+    /// The first [watched](Self::watch_signals) signal starts a graceful leave, and a second signal stops the server
+    /// immediately. All other events are discarded.
     ///
     /// # Errors
-    /// Those of [`turn`](Self::turn).
+    /// Fails like [`turn`](Self::turn).
     pub fn run(&mut self) -> Result<Exit, RunError> {
         let mut leaves = false;
         while !self.is_stopped() {
@@ -550,19 +558,19 @@ impl<C: Cluster> Server<C> {
         })
     }
 
-    /// The longest time to wait before the next [`turn`](Self::turn), if nothing arrives; `None` for no limit.
+    /// Returns the maximum time to wait for I/O before the next [`turn`](Self::turn), or `None` if there is no deadline.
     pub fn poll_timeout(&self) -> Option<Duration> {
         let now = Instant::now();
         if self.has_work(now) {
             return Some(Duration::ZERO);
         }
         let stopping = match self.life {
-            Life::Stopping { .. } if self.is_stop_deferred => None,
-            Life::Stopping { until } | Life::Parting { until } => Some(until),
-            Life::Serving | Life::Stopped => None,
+            ShutdownState::Stopping { .. } if self.is_stop_deferred => None,
+            ShutdownState::Stopping { until } | ShutdownState::Parting { until } => Some(until),
+            ShutdownState::Serving | ShutdownState::Stopped => None,
         };
         let rests = self.listeners.iter();
-        let rests = rests.filter_map(|(listener, _)| listener.rest_ends());
+        let rests = rests.filter_map(|(listener, _)| listener.accept_backoff_deadline());
         let due = rests
             .chain(stopping)
             .chain(self.network.poll_timeout())
@@ -572,7 +580,7 @@ impl<C: Cluster> Server<C> {
     }
 }
 
-/// What an address gives away to those who can reach it; `None` if that is nobody else, or the service asks for a key.
+/// Returns a warning if listening on `local` exposes a service to other hosts without authentication.
 pub(crate) fn exposure(service: Service, local: &RpcAddr, has_auth_key: bool) -> Option<String> {
     let name = match service {
         _ if local.is_local() => return None,
@@ -600,7 +608,8 @@ impl<C> Drop for Server<C> {
 
 #[cfg(unix)]
 impl<C> AsRawFd for Server<C> {
-    /// The poll's own descriptor, for a host program's loop. It is readable when [`Server::turn`] has something to do.
+    /// Returns the poller's file descriptor, for integration with another event loop. It becomes readable when [`Server::turn`]
+    /// has work to do.
     fn as_raw_fd(&self) -> RawFd {
         self.poll.as_raw_fd()
     }
@@ -608,7 +617,8 @@ impl<C> AsRawFd for Server<C> {
 
 #[cfg(unix)]
 impl<C> AsFd for Server<C> {
-    /// The poll's own descriptor, for a host program's loop. It is readable when [`Server::turn`] has something to do.
+    /// Returns the poller's file descriptor, for integration with another event loop. It becomes readable when [`Server::turn`]
+    /// has work to do.
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.poll.registry().as_fd()
     }

@@ -1,8 +1,8 @@
-//! Binds sockets. A wildcard means all addresses of this machine, IPv4 and IPv6.
+//! Socket binding, with dual-stack support for wildcard addresses.
 //!
-//! A wildcard (`0.0.0.0`, `::` or no address) gets an IPv6 socket that also accepts IPv4, as in Go programs. If the
-//! system has no IPv6 or can't combine both, it gets an IPv4 socket. On such an IPv6 socket, IPv4 peers have mapped
-//! addresses (`::ffff:10.0.0.1`): [`unmapped`] converts received addresses, [`mapped`] those to send to.
+//! As in Go, a wildcard (`0.0.0.0`, `::` or an empty host) binds an IPv6 socket that also accepts IPv4. If the system lacks IPv6
+//! or dual-stack support, an IPv4 socket is used instead. On a dual-stack socket, IPv4 peers have IPv4-mapped addresses
+//! (`::ffff:10.0.0.1`): [`unmapped`] converts source addresses and [`mapped`] converts destination addresses.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -13,25 +13,25 @@ use socket2::{Domain, Socket, Type};
 
 use crate::util::address::RpcAddr;
 
-/// Largest number of connections that wait to be accepted: Linux' default limit.
+/// Listen backlog, equal to Linux's default limit.
 const BACKLOG: i32 = 4096;
 
-/// Opens a TCP listener at an address.
+/// Binds a TCP listener to `addr`.
 pub(crate) fn tcp_listener(addr: SocketAddr) -> io::Result<TcpListener> {
     let socket = bind(addr, Type::STREAM)?;
     socket.listen(BACKLOG)?;
     Ok(TcpListener::from_std(socket.into()))
 }
 
-/// Opens a UDP socket at an address.
+/// Binds a UDP socket to `addr`.
 pub(crate) fn udp_socket(addr: SocketAddr) -> io::Result<UdpSocket> {
     let socket = bind(addr, Type::DGRAM)?;
     Ok(UdpSocket::from_std(socket.into()))
 }
 
-/// The address from which this machine reaches others, of the same version of IP.
+/// Returns the source address of the default route, in the same address family as `any`.
 pub(crate) fn outward_ip(any: IpAddr) -> io::Result<IpAddr> {
-    // Addresses for documentation, which only a default route leads to.
+    // These addresses are reserved for documentation, so only a default route matches them.
     let far = match any {
         IpAddr::V4(_) => [192, 0, 2, 1].into(),
         IpAddr::V6(_) => [0x2001, 0xdb8, 0, 0, 0, 0, 0, 1].into(),
@@ -39,7 +39,7 @@ pub(crate) fn outward_ip(any: IpAddr) -> io::Result<IpAddr> {
     source_ip(any, far)
 }
 
-/// The address from which this machine sends to another. Connecting a UDP socket sends nothing.
+/// Returns the source address that the host uses to reach `to`. Connecting a UDP socket sends no packets.
 pub(crate) fn source_ip(any: IpAddr, to: IpAddr) -> io::Result<IpAddr> {
     let socket = std::net::UdpSocket::bind((any, 0))?;
     socket.connect((to, 9))?;
@@ -49,7 +49,7 @@ pub(crate) fn source_ip(any: IpAddr, to: IpAddr) -> io::Result<IpAddr> {
 fn bind(addr: SocketAddr, kind: Type) -> io::Result<Socket> {
     let canonical = unmapped(addr);
     if !canonical.ip().is_unspecified() {
-        // A link-local address needs its zone, which only the original address has.
+        // A link-local address needs its zone, which only the original address preserves.
         let exact = if canonical.is_ipv4() { canonical } else { addr };
         return bind_exactly(exact, kind, None);
     }
@@ -62,7 +62,7 @@ fn bind(addr: SocketAddr, kind: Type) -> io::Result<Socket> {
     }
 }
 
-/// Whether a socket for both IP versions failed because one of them is missing, and not because its port is in use.
+/// Whether binding a dual-stack socket failed for lack of IPv6 support, rather than because the port is in use.
 fn lacks_ipv6(error: &io::Error) -> bool {
     matches!(
         error.raw_os_error().map(Errno::from_raw_os_error),
@@ -82,8 +82,8 @@ fn bind_exactly(addr: SocketAddr, kind: Type, ipv6_only: Option<bool>) -> io::Re
     if let Some(only) = ipv6_only {
         socket.set_only_v6(only)?;
     }
-    // Old connections of an agent that has just ended must not keep the next one from binding its address. On Windows
-    // they don't, and this option would let two agents share a port.
+    // Allow a restarted agent to bind while old connections linger in TIME_WAIT. Windows allows this by default, and there
+    // `SO_REUSEADDR` would let two agents share a port.
     if cfg!(unix) && kind == Type::STREAM {
         socket.set_reuse_address(true)?;
     }
@@ -91,7 +91,7 @@ fn bind_exactly(addr: SocketAddr, kind: Type, ipv6_only: Option<bool>) -> io::Re
     Ok(socket)
 }
 
-/// The bound address in the family that was requested: for a wildcard this replaces the IPv6 form.
+/// Returns the bound address in the requested address family, which hides the IPv6 address of a dual-stack wildcard.
 pub(crate) fn bound_as(asked: SocketAddr, bound: SocketAddr) -> SocketAddr {
     if unmapped(asked).ip().is_unspecified() {
         SocketAddr::new(asked.ip().to_canonical(), bound.port())
@@ -100,7 +100,7 @@ pub(crate) fn bound_as(asked: SocketAddr, bound: SocketAddr) -> SocketAddr {
     }
 }
 
-/// Converts a mapped IPv4 address from an IPv6 socket.
+/// Converts an IPv4-mapped IPv6 address to plain IPv4.
 pub(crate) fn unmapped(addr: SocketAddr) -> SocketAddr {
     match addr.ip().to_canonical() {
         IpAddr::V4(ip) => (ip, addr.port()).into(),
@@ -108,7 +108,7 @@ pub(crate) fn unmapped(addr: SocketAddr) -> SocketAddr {
     }
 }
 
-/// Converts an address for an IPv6 socket.
+/// Converts an IPv4 address to its IPv4-mapped form, for use with an IPv6 socket.
 pub(crate) fn mapped(addr: SocketAddr) -> SocketAddr {
     match addr {
         SocketAddr::V4(v4) => (v4.ip().to_ipv6_mapped(), v4.port()).into(),
@@ -116,7 +116,7 @@ pub(crate) fn mapped(addr: SocketAddr) -> SocketAddr {
     }
 }
 
-/// The zone of a link-local IPv6 address, such as `%eth0`, as the system's number for the interface; 0 for other addresses.
+/// Returns the zone of a link-local IPv6 address (such as `%eth0`) as an interface index, or 0 for other addresses.
 pub(crate) fn zone(addr: SocketAddr) -> u32 {
     match addr {
         SocketAddr::V6(v6) if v6.ip().is_unicast_link_local() => v6.scope_id(),
@@ -124,7 +124,7 @@ pub(crate) fn zone(addr: SocketAddr) -> u32 {
     }
 }
 
-/// Gives a link-local address this zone instead of its own.
+/// Replaces the zone of a link-local address. Other addresses are returned unchanged.
 pub(crate) fn with_zone(addr: SocketAddr, zone: u32) -> SocketAddr {
     match addr {
         SocketAddr::V6(mut v6) if v6.ip().is_unicast_link_local() => {
@@ -135,12 +135,12 @@ pub(crate) fn with_zone(addr: SocketAddr, zone: u32) -> SocketAddr {
     }
 }
 
-/// At most this many of the machine's addresses appear in a message.
+/// Maximum number of local addresses listed in an error message.
 const NAMED_MAX: usize = 16;
-/// Only root may use ports below this, unless the system is configured otherwise.
+/// By default, only root may bind ports below this number.
 const PRIVILEGED_BELOW: u16 = 1024;
 
-/// Why the gossip port can't be bound, which is one of UDP and one of TCP.
+/// Explains a failure to bind the gossip port, including whether UDP, TCP or both are affected.
 #[cfg(feature = "agent")]
 pub(crate) fn cause_for_both(addr: SocketAddr, error: &io::Error) -> String {
     let taken = match (udp_socket(addr).is_err(), tcp_listener(addr).is_err()) {
@@ -151,7 +151,7 @@ pub(crate) fn cause_for_both(addr: SocketAddr, error: &io::Error) -> String {
     cause_for(addr.port(), taken, error)
 }
 
-/// Why the server can't listen.
+/// An error from binding a server's listening address.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot listen on {address}: {}", cause_at(address, source))]
 pub struct ListenError {
@@ -172,12 +172,12 @@ fn cause_at(address: &RpcAddr, error: &io::Error) -> String {
     }
 }
 
-/// Why a port can't be bound: the system's error, and what to do.
+/// Explains a bind failure: the OS error, followed by a hint on how to fix it.
 pub(crate) fn cause(port: u16, error: &io::Error) -> String {
     cause_for(port, "port", error)
 }
 
-/// The same, with words for what may be taken.
+/// Like `cause`, with `taken` describing the port that may be in use.
 fn cause_for(port: u16, taken: &str, error: &io::Error) -> String {
     let more = match error.raw_os_error().map(Errno::from_raw_os_error) {
         Some(Errno::ADDRINUSE) => {
@@ -194,7 +194,7 @@ fn cause_for(port: u16, taken: &str, error: &io::Error) -> String {
     format!("{}: {more}", words(error))
 }
 
-/// A system error in Serf's form: lower case, without the number.
+/// Formats an OS error as Serf does: in lowercase and without the error number.
 pub(crate) fn words(error: &io::Error) -> String {
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or(&text);
@@ -203,7 +203,7 @@ pub(crate) fn words(error: &io::Error) -> String {
     first.chain(chars).collect()
 }
 
-/// This machine's addresses with their interfaces, for a message.
+/// Lists the local addresses and their interfaces for an error message.
 #[cfg(feature = "agent")]
 pub(crate) fn local_addresses() -> String {
     let all = match if_addrs::get_if_addrs() {
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wildcard_takes_both_families() {
+    fn wildcard_binds_dual_stack() {
         for wildcard in ["0.0.0.0:0", "[::]:0", "[::ffff:0.0.0.0]:0"] {
             let listener = tcp_listener(addr(wildcard)).unwrap();
             let port = listener.local_addr().unwrap().port();
@@ -238,7 +238,7 @@ mod tests {
             let (_, from) = listener.accept().unwrap();
             assert_eq!(unmapped(from).ip(), addr("127.0.0.1:1").ip());
             let v6 = std::net::TcpStream::connect(("::1", port));
-            // This can't be tested on a machine without IPv6.
+            // Skip this check on hosts without IPv6.
             if std::net::TcpListener::bind("[::1]:0").is_ok() {
                 v6.unwrap();
             }
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_taken_port_is_no_reason_to_do_without_ipv6() {
+    fn port_in_use_does_not_fall_back_to_ipv4() {
         let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = taken.local_addr().unwrap().port();
         let error = tcp_listener(([0, 0, 0, 0], port).into()).unwrap_err();
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_stays_in_its_family() {
+    fn bound_address_keeps_requested_family() {
         let listener = tcp_listener(addr("[::ffff:127.0.0.1]:0")).unwrap();
         assert!(listener.local_addr().unwrap().is_ipv4());
         let bound = addr("[::]:7");
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn causes_say_what_to_do() {
+    fn bind_errors_include_hints() {
         let said = |port, errno: Errno| cause(port, &errno.into());
         let taken = said(7946, Errno::ADDRINUSE);
         assert!(

@@ -1,14 +1,14 @@
-//! Child processes. The poll watches their pipes, and a signal reports their end.
+//! Non-blocking management of child processes. Pipes are registered with the poller, and `SIGCHLD` reports exits.
 //!
-//! A child's output is read in bounded pieces from one pipe, or from two if standard error is separate. Its input is
-//! written as it accepts it. Its output belongs to all processes that it started: it is read until the last of them has
-//! closed it, so that none dies of SIGPIPE. If more pipes of ended children are open than
-//! [`process::leftovers_max`], another process reads the oldest one.
+//! A child's output is read in bounded chunks from one pipe, or two if standard error is separate. Input is written as fast as
+//! the child consumes it. The child's descendants inherit the output pipe, so the pipe is drained until the last writer closes
+//! it and no background job is killed by `SIGPIPE`. If exited children leave more than [`process::leftovers_max`] pipes open,
+//! the oldest child's pipes are handed off to a separate process.
 //!
-//! A thread starts them, because the system reads the shell from a disk before it returns.
+//! Children are spawned on a helper thread, because spawning blocks while the shell is loaded from disk.
 //!
-//! Children inherit only the descriptors that they need. Each leads its own process group, so that a signal reaches the
-//! processes that it started too. If this is the first process of a system or container, it also waits for orphans.
+//! Children inherit only the file descriptors that they need. Each child leads its own process group, so signals also reach its
+//! descendants. When running as PID 1, this module also reaps orphans.
 
 use std::collections::VecDeque;
 use std::ffi::OsStr;
@@ -31,26 +31,26 @@ use super::process;
 use super::socket::{Progress, once};
 use crate::util::lossless;
 
-/// Bytes read from all children in a turn. They take turns, one pipe's content at a time.
+/// Maximum bytes read from all children per event loop iteration. Pipes are served round-robin, one read at a time.
 const READ_BYTES_PER_TURN: usize = 256 * 1024;
 
-/// How long this process waits at its end for a disk from which a child is started.
+/// How long shutdown waits for pending spawns, which may be blocked on the disk.
 const LAST_START_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Each child has a token for its input and two for its outputs.
 const TOKENS_PER_CHILD: usize = 3;
 
-/// An event of a child process.
+/// An event from a child process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ChildEvent {
-    /// Its output.
+    /// Data from the child's standard output.
     Output(Vec<u8>),
-    /// Its standard error, if that is separate.
+    /// Data from the child's standard error, if captured separately.
     Errors(Vec<u8>),
-    /// Its process has ended: successfully, or with this error. Processes that it started may still print.
+    /// The child exited, either successfully or with the given error. Its descendants may still produce output.
     Exited(Result<(), ChildError>),
-    /// Its process has ended and no process has its output open any more. Nothing follows.
+    /// The child has exited and all writers have closed its output. This is the final event.
     Closed,
 }
 
@@ -75,23 +75,23 @@ pub enum ChildError {
 /// A shell command to start.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ChildSpec {
-    /// Identifies the child in later calls. Running children must have different numbers.
+    /// Identifies the child in later calls. Must be unique among running children.
     pub number: u64,
-    /// The command, for `/bin/sh -c`.
+    /// The command to pass to `/bin/sh -c`.
     pub script: Arc<str>,
-    /// Variables to add to this process's own environment. Bytes that are no text are in the form of the members' names.
+    /// Variables to add to the inherited environment. Non-UTF-8 bytes use the same lossless encoding as member names.
     pub environment: Vec<(String, String)>,
-    /// Variables to remove from this process's own environment.
+    /// Variables to remove from the inherited environment.
     pub hidden: &'static [&'static str],
-    /// Its standard input.
+    /// Data for the child's standard input.
     pub input: Vec<u8>,
-    /// Whether its standard error is separate from its output. Otherwise the order of both is kept.
+    /// Whether to capture standard error separately. Otherwise both streams share a pipe, which preserves their relative order.
     pub errors_apart: bool,
 }
 
 #[derive(Debug)]
 enum Process {
-    /// It is being started, and is to get this signal then.
+    /// The spawn is in progress. Holds a signal to deliver once the process exists.
     Starting(Option<i32>),
     Runs(Child),
     Ended,
@@ -103,7 +103,7 @@ struct Running {
     process: Process,
     input: Option<Sender>,
     unwritten: Vec<u8>,
-    /// Standard output, and standard error if it is separate. `None` once no process can write to it.
+    /// Standard output and, if separate, standard error. An entry is `None` once all writers have closed the pipe.
     outputs: [Option<Receiver>; 2],
 }
 
@@ -112,7 +112,7 @@ impl Running {
         matches!(self.process, Process::Ended)
     }
 
-    /// Writes as much input as it accepts, and closes the pipe at the end.
+    /// Writes pending input until the pipe would block, and closes the pipe once everything is written.
     fn write(&mut self) {
         while let Some(input) = &mut self.input {
             match once(|| input.write(&self.unwritten)) {
@@ -123,13 +123,13 @@ impl Running {
         }
     }
 
-    /// Sends a signal to it and all processes that it started, now or when it has been started.
+    /// Signals the child's process group. If the child is still being spawned, the signal is deferred.
     fn signal(&mut self, signal: i32) {
         match &mut self.process {
             Process::Starting(waiting) => *waiting = Some(signal),
             Process::Runs(process) => {
                 if let Some(signal) = Signal::from_named_raw(signal) {
-                    // This fails if the process has already ended.
+                    // This fails harmlessly if the process has already exited.
                     let _ = kill_process_group(Pid::from_child(process), signal);
                 }
             }
@@ -138,22 +138,22 @@ impl Running {
     }
 }
 
-/// The children that run or whose output is open.
+/// The set of children that are still running or whose output is still open.
 pub(crate) struct Children {
     first_token: usize,
-    /// A child's index times [`TOKENS_PER_CHILD`] is the offset of its tokens. An index is reused only after the poll's
-    /// events of that turn were handled, and a closed pipe has no events.
+    /// A child's tokens start at its index times [`TOKENS_PER_CHILD`]. Stale events are not a concern: an index is reused only
+    /// after the current iteration's readiness events have been handled, and closed pipes produce no events.
     running: Slab<Running>,
-    /// Starts processes for these indexes, one after the other.
+    /// Spawns processes sequentially. Each result carries the child's index.
     starter: Helpers<(usize, io::Result<Child>)>,
-    /// Children and outputs that may have something to read.
+    /// Pairs of child index and output index that may be readable.
     readable: VecDeque<(usize, usize)>,
     events: VecDeque<(u64, ChildEvent)>,
-    /// Processes that read for this one.
+    /// The `cat` processes that drain handed-off pipes.
     readers: Vec<Child>,
-    /// Whether orphans become children of this process.
+    /// Whether orphans are reparented to this process.
     adopts: bool,
-    /// Processes that ended while a child was started, which may be that child.
+    /// Processes reaped while a spawn was in progress. One of them may be the child being spawned.
     unclaimed: Vec<(Pid, ExitStatus)>,
 }
 
@@ -193,7 +193,7 @@ impl Children {
         self.events.extend(events.map(|event| (number, event)));
     }
 
-    /// Takes over the processes that were started. Call this when the loop was woken.
+    /// Collects the results of completed spawns. Call this when the event loop's waker fires.
     pub(crate) fn take_started(&mut self, registry: &Registry) {
         let mut has_started = false;
         while let Some((slot, started)) = self.starter.poll() {
@@ -216,7 +216,7 @@ impl Children {
             }
         }
         if has_started {
-            // They may have ended already.
+            // The new children may have exited already.
             self.reap(registry);
         }
     }
@@ -231,7 +231,7 @@ impl Children {
             command.env(key, OsStr::from_bytes(&lossless::to_bytes(value)));
         }
         let (mut ours_in, theirs_in) = pipe::new()?;
-        // Programs expect blocking pipes.
+        // Child processes expect blocking pipes.
         theirs_in.set_nonblocking(false)?;
         let (theirs_out, ours_out) = output_pipe()?;
         let (theirs_errors, ours_errors) = if spec.errors_apart {
@@ -267,13 +267,13 @@ impl Children {
             unwritten: spec.input,
             outputs,
         });
-        // At its end this closes the child's ends of the pipes in this process.
+        // Dropping `command` at the end of the job closes our copies of the child's pipe ends.
         self.starter
             .start(move |thread| (slot, thread.and_then(|()| process::spawn(&mut command))));
         Ok(())
     }
 
-    /// Sends a signal to a child and all processes that it started.
+    /// Sends a signal to a child's process group.
     pub(crate) fn signal(&mut self, number: u64, signal: i32) {
         let mut children = self.running.iter_mut().map(|(_, child)| child);
         if let Some(child) = children.find(|child| child.number == number) {
@@ -287,7 +287,7 @@ impl Children {
         match (offset % TOKENS_PER_CHILD).checked_sub(1) {
             Some(output) => self.note_readable(slot, output),
             None if event.is_write_closed() || event.is_error() => {
-                // The child does not read its input, which is not an error.
+                // The child closed its input without reading it all, which is not an error.
                 if let Some(child) = self.running.get_mut(slot) {
                     child.input = None;
                 }
@@ -302,7 +302,8 @@ impl Children {
         }
     }
 
-    /// Writes to a child. Until it has started, its limits are not set yet.
+    /// Writes pending input to a child. Input is withheld until the spawn completes, because the child's resource limits are not
+    /// set before then.
     fn write(&mut self, slot: usize) {
         let is_there = |child: &&mut Running| !matches!(child.process, Process::Starting(_));
         if let Some(child) = self.running.get_mut(slot).filter(is_there) {
@@ -310,7 +311,7 @@ impl Children {
         }
     }
 
-    /// Reads from the children that may have printed something.
+    /// Reads from the pipes that may have output available.
     pub(crate) fn read(&mut self, scratch: &mut [u8]) {
         let mut left = READ_BYTES_PER_TURN;
         while left > 0
@@ -323,7 +324,7 @@ impl Children {
         }
     }
 
-    /// Reads from one output. Returns the number of bytes, or `None` if there are no more for now.
+    /// Reads once from a pipe. Returns the number of bytes read, or `None` if no data is available.
     fn read_some(&mut self, slot: usize, output: usize, scratch: &mut [u8]) -> Option<usize> {
         let child = self.running.get_mut(slot)?;
         let place = child.outputs.get_mut(output)?;
@@ -341,14 +342,14 @@ impl Children {
             Progress::Blocked => {}
             _ => {
                 *place = None;
-                self.forget_if_over(slot);
+                self.remove_if_finished(slot);
             }
         }
         None
     }
 
-    /// Removes a child that has ended and whose output is closed.
-    fn forget_if_over(&mut self, slot: usize) {
+    /// Removes the child if it has exited and its output is closed.
+    fn remove_if_finished(&mut self, slot: usize) {
         let is_over =
             |child: &Running| child.has_ended() && child.outputs.iter().all(Option::is_none);
         if self.running.get(slot).is_some_and(is_over) {
@@ -357,11 +358,11 @@ impl Children {
         }
     }
 
-    /// Finds out which children have ended. Call this when the system signals it.
+    /// Reaps exited children. Call this on `SIGCHLD`.
     pub(crate) fn reap(&mut self, registry: &Registry) {
         let mut ended = Vec::new();
         if self.adopts {
-            ended = self.wait_for_all();
+            ended = self.reap_all_processes();
         } else {
             for (slot, child) in &mut self.running {
                 let Process::Runs(process) = &mut child.process else {
@@ -384,13 +385,13 @@ impl Children {
                 self.events
                     .push_back((child.number, ChildEvent::Exited(result)));
             }
-            self.forget_if_over(slot);
+            self.remove_if_finished(slot);
             self.limit_leftovers(registry);
         }
     }
 
-    /// Waits for all processes that have ended, including orphans.
-    fn wait_for_all(&mut self) -> Vec<(usize, Result<(), ChildError>)> {
+    /// Reaps all exited processes, including orphans, without blocking.
+    fn reap_all_processes(&mut self) -> Vec<(usize, Result<(), ChildError>)> {
         while let Ok(Some((pid, status))) = rustix::process::wait(WaitOptions::NOHANG) {
             let status = ExitStatus::from_raw(status.as_raw());
             self.unclaimed.push((pid, status));
@@ -411,7 +412,7 @@ impl Children {
         ended
     }
 
-    /// If too many pipes of ended children are open, lets another process read the oldest one.
+    /// Hands the oldest exited child's pipes off to `cat` if exited children have left too many pipes open.
     fn limit_leftovers(&mut self, registry: &Registry) {
         let ended = || {
             let all = self.running.iter();
@@ -431,9 +432,9 @@ impl Children {
             );
         }
         for mut pipe in child.outputs.into_iter().flatten() {
-            // The other process has the same pipe, so the poll would go on watching it.
+            // `cat` keeps the pipe open, so closing our file descriptor would not remove it from the poller.
             let _ = registry.deregister(&mut pipe);
-            match read_elsewhere(pipe) {
+            match spawn_pipe_drainer(pipe) {
                 Ok(reader) => self.readers.push(reader),
                 Err(error) => log::error!(
                     "agent: Failed to start 'cat'; a background process may be killed by SIGPIPE: {error}"
@@ -445,21 +446,21 @@ impl Children {
 }
 
 impl Drop for Children {
-    /// Children that outlive this process may print too. Those that were to be started are.
+    /// Completes pending spawns and hands off all output pipes, so that children which outlive this process can keep writing.
     fn drop(&mut self) {
-        // The last ones find their input in the pipe.
+        // Children that are still being spawned will find their input in the pipe.
         self.running.iter_mut().for_each(|(_, child)| child.write());
         let deadline = Instant::now() + LAST_START_TIMEOUT;
         while self.starter.is_busy() && self.starter.wait(Some(deadline)).is_some() {}
         let children = self.running.drain();
         for output in children.flat_map(|child| child.outputs).flatten() {
-            let _ = read_elsewhere(output);
+            let _ = spawn_pipe_drainer(output);
         }
     }
 }
 
-/// Starts a process that reads a pipe and drops what it reads.
-fn read_elsewhere(pipe: Receiver) -> io::Result<Child> {
+/// Spawns a process that drains `pipe` and discards the data.
+fn spawn_pipe_drainer(pipe: Receiver) -> io::Result<Child> {
     pipe.set_nonblocking(false)?;
     let mut command = Command::new("cat");
     command
@@ -471,14 +472,14 @@ fn read_elsewhere(pipe: Receiver) -> io::Result<Child> {
     process::spawn(&mut command)
 }
 
-/// A pipe for a child's output: the child's end, which blocks, and ours.
+/// Creates an output pipe. Returns the child's blocking end and our non-blocking end.
 fn output_pipe() -> io::Result<(OwnedFd, Receiver)> {
     let (theirs, ours) = pipe::new()?;
     theirs.set_nonblocking(false)?;
     Ok((theirs.into(), ours))
 }
 
-/// How a child ended, in Serf's words.
+/// Describes an exit status using Serf's wording.
 fn describe(status: ExitStatus) -> Result<(), ChildError> {
     if status.success() {
         return Ok(());

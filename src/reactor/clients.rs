@@ -1,56 +1,57 @@
-//! The sockets of clients. They are lent the [`Connections`], which know which clients to read from and what to write.
+//! Socket I/O for client connections. [`Connections`], passed in by the caller, decides which clients to read from and what to
+//! write.
 //!
-//! Readiness is edge-triggered, so it is remembered until a read or write would block. Each client gets one buffer read
-//! and a bounded number of bytes written before the others have their turn. A turn writes only to a bounded number of
-//! clients, so that an event for thousands does not delay the next request. Clients that wait for answers come first;
-//! new data for the others are added to their next write.
+//! Readiness is edge-triggered, so it is cached until a read or write would block. For fairness, each client gets one read and a
+//! bounded number of written bytes before the next client is served. Each event loop iteration also writes to a bounded number
+//! of clients, so fanning an event out to thousands of subscribers does not delay the next request. Clients that are waiting for
+//! a response take priority, and data for the remaining clients accumulates until their next write.
 
 use std::collections::VecDeque;
 
 use log::debug;
 use mio::{Registry, Token};
 
-use super::socket::{PART_MEANS_BLOCKED, Progress, Socket};
-use crate::sessions::{Connections, Flushed, Gathered, SessionId};
+use super::socket::{Progress, SHORT_IO_MEANS_BLOCKED, Socket};
+use crate::sessions::{Connections, Flushed, GatherBuffer, SessionId};
 
-/// Bytes written to a client before the others have their turn.
+/// Maximum bytes written to one client before moving on to the next.
 const WRITE_BYTES_PER_TURN: usize = 1024 * 1024;
 
-/// Bytes written to all clients per turn.
+/// Maximum bytes written to all clients per event loop iteration.
 const WRITE_BYTES_FOR_ALL: usize = 4 * 1024 * 1024;
-/// Number of clients that are written to per turn. As many can be closed.
+/// Maximum number of clients written to per event loop iteration. The same limit applies to closing clients.
 const WRITTEN_TO_PER_TURN: usize = 256;
 
 #[derive(Debug)]
 struct Client {
     socket: Socket,
     id: SessionId,
-    /// Whether the socket may have something to read.
+    /// Whether the socket may be readable.
     readable: bool,
-    /// Whether the peer has closed its side. The rest is read then, even if the session does not want to read.
+    /// Whether the peer has closed its side, in which case the socket is read until end of stream, even after a short read.
     ended: bool,
-    /// Whether the socket may accept data.
+    /// Whether the socket may be writable.
     writable: bool,
-    /// Whether the client is in the queue for reading.
+    /// Whether the client is in the read queue.
     queued: bool,
 }
 
-/// The sockets of clients.
+/// The sockets of all connected clients.
 #[derive(Debug)]
 pub(crate) struct ClientSockets {
-    /// Clients by the slot of their session.
+    /// Clients, indexed by session slot.
     clients: Vec<Option<Client>>,
     /// The first client's token.
     first_token: usize,
-    /// Clients that may have something to read.
+    /// Clients that may be readable.
     readable: VecDeque<SessionId>,
     /// How many clients at the front of `readable` belong to the current pass.
     left_in_pass: usize,
-    /// Clients whose last write ended early because of the limits.
+    /// Clients with output left over from an earlier write.
     unwritten: VecDeque<SessionId>,
-    /// A buffer for combining data before a write.
-    gathered: Gathered,
-    /// How many bytes may still be written in this turn, and to how many clients.
+    /// Scratch buffer for coalescing output into a single write.
+    gathered: GatherBuffer,
+    /// Remaining quotas of bytes, clients and closes for the current event loop iteration.
     bytes_left: usize,
     clients_left: usize,
     closings_left: usize,
@@ -64,7 +65,7 @@ impl ClientSockets {
             readable: VecDeque::new(),
             left_in_pass: 0,
             unwritten: VecDeque::new(),
-            gathered: Gathered::default(),
+            gathered: GatherBuffer::default(),
             bytes_left: 0,
             clients_left: 0,
             closings_left: 0,
@@ -97,7 +98,7 @@ impl ClientSockets {
         Ok(())
     }
 
-    /// Notes an event of the poll for the client with this token.
+    /// Records a readiness event for the client with the given token.
     pub(crate) fn note_ready(
         &mut self,
         connections: &Connections,
@@ -124,7 +125,7 @@ impl ClientSockets {
         }
     }
 
-    /// Whether there is something to do without waiting for the poll.
+    /// Whether work is pending that does not depend on a new readiness event.
     pub(crate) fn has_work(&self) -> bool {
         !self.readable.is_empty() || !self.unwritten.is_empty()
     }
@@ -149,8 +150,7 @@ impl ClientSockets {
         self.left_in_pass == 0
     }
 
-    /// Reads once from the next client that may have something to read. Returns what it has sent, which is empty at the
-    /// end of its input.
+    /// Reads once from the next client in the read queue. Returns the received bytes, which are empty at end of stream.
     pub(crate) fn read<'a>(
         &mut self,
         connections: &mut Connections,
@@ -165,8 +165,8 @@ impl ClientSockets {
         }
         match client.socket.read(scratch) {
             Progress::Bytes(count) => {
-                // A read that does not fill the buffer has emptied the socket, unless the end of the stream follows.
-                let is_part = count < scratch.len() && PART_MEANS_BLOCKED;
+                // A short read means that the socket is drained, unless the end of the stream is still to be read.
+                let is_part = count < scratch.len() && SHORT_IO_MEANS_BLOCKED;
                 client.readable = !is_part || client.ended;
                 if client.readable {
                     client.queued = true;
@@ -189,7 +189,7 @@ impl ClientSockets {
         }
     }
 
-    /// Continues with clients whose last write ended early. Call this once per turn.
+    /// Resets the write quotas and resumes incomplete writes. Call this once per event loop iteration.
     pub(crate) fn write_rest(&mut self, connections: &mut Connections) {
         (self.bytes_left, self.clients_left) = (WRITE_BYTES_FOR_ALL / 2, WRITTEN_TO_PER_TURN / 2);
         self.closings_left = WRITTEN_TO_PER_TURN;
@@ -200,7 +200,7 @@ impl ClientSockets {
                 self.flush(connections, id);
             }
         }
-        // The other half is for new data.
+        // The other half of each quota is reserved for new data.
         self.bytes_left += WRITE_BYTES_FOR_ALL / 2;
         self.clients_left += WRITTEN_TO_PER_TURN / 2;
     }
@@ -209,8 +209,7 @@ impl ClientSockets {
         self.bytes_left > 0 && self.clients_left > 0
     }
 
-    /// Writes new data for clients within the turn's limits, and closes clients that are finished. Returns whether it
-    /// did anything.
+    /// Writes new output and closes finished clients, within this iteration's quotas. Returns whether any progress was made.
     pub(crate) fn write(&mut self, connections: &mut Connections) -> bool {
         let mut moved = false;
         while self.may_write()
@@ -226,7 +225,7 @@ impl ClientSockets {
         moved
     }
 
-    /// Closes a client whose session wants it. Returns whether there was one.
+    /// Closes the next client whose session has requested it. Returns `false` if there is none.
     pub(crate) fn close_one(&mut self, connections: &mut Connections) -> bool {
         let next = connections.poll_close();
         if let Some(id) = next {
@@ -266,8 +265,8 @@ impl ClientSockets {
                 Progress::Bytes(count) => {
                     budget -= count.min(budget);
                     self.bytes_left = self.bytes_left.saturating_sub(count);
-                    // An incomplete write has filled the socket.
-                    client.writable = count == chunk.len() || !PART_MEANS_BLOCKED;
+                    // A short write means that the send buffer is full.
+                    client.writable = count == chunk.len() || !SHORT_IO_MEANS_BLOCKED;
                     connections.handle_sent(id, count);
                 }
                 Progress::Blocked => client.writable = false,
@@ -284,7 +283,7 @@ impl ClientSockets {
             }
             Flushed::Close => return self.close(connections, id),
         }
-        // Reading may have waited for room in the outbox.
+        // Reading may have been paused by backpressure from the outbox.
         if let Some(client) = self.get(id)
             && client.readable
             && !client.queued
@@ -295,7 +294,7 @@ impl ClientSockets {
         }
     }
 
-    /// A reset is a normal end of a connection and not an error; Windows reports one at every end.
+    /// Logs only at debug level, because a reset is a normal way for a connection to close. Windows reports one on every close.
     fn handle_broken(
         &mut self,
         connections: &mut Connections,
@@ -311,7 +310,7 @@ impl ClientSockets {
         if self.get(id).is_some()
             && let Some(place) = self.clients.get_mut(id.slot())
         {
-            // Closing the descriptor also removes it from the poll.
+            // Closing the file descriptor also deregisters it from the poller.
             *place = None;
         }
         while let Some(None) = self.clients.last() {

@@ -1,7 +1,7 @@
-//! Helper threads for what the system offers only as a blocking call, such as looking up names and writing files.
+//! Helper threads for blocking operations, such as name resolution and file writes.
 //!
-//! A thread owns no state: a job brings all data that it works on, and its result returns them. Each job has a
-//! short-lived thread, and a bounded number of them run at once; further jobs wait.
+//! The threads are stateless: a job owns all the data it needs and hands that data back in its result. Each job runs on its own
+//! short-lived thread. Concurrency is bounded, and excess jobs are queued.
 
 use std::collections::VecDeque;
 use std::io;
@@ -13,14 +13,15 @@ use std::time::Instant;
 
 use mio::Waker;
 
-/// Work that may block. If there is no thread for it, it gets the system's error, and must return at once.
+/// A blocking job. If no thread can be spawned, the job is called on the event loop with the spawn error and must return
+/// immediately.
 type Job<T> = Box<dyn FnOnce(io::Result<()>) -> T + Send>;
 
-/// Threads for one kind of work.
+/// Runs one kind of blocking job with bounded concurrency.
 pub(crate) struct Helpers<T> {
-    /// The threads' name.
+    /// Name given to the spawned threads.
     name: &'static str,
-    /// Wakes the loop after each job.
+    /// Wakes the event loop when a job completes.
     waker: Option<Arc<Waker>>,
     threads_max: usize,
     running: usize,
@@ -43,25 +44,25 @@ impl<T: Send + 'static> Helpers<T> {
         }
     }
 
-    /// Starts a job, or lets it wait for a thread.
+    /// Starts a job, or queues it if the concurrency limit has been reached.
     pub(crate) fn start(&mut self, job: impl FnOnce(io::Result<()>) -> T + Send + 'static) {
         self.waiting.push_back(Box::new(job));
         self.start_waiting();
     }
 
-    /// Whether there are jobs whose result was not polled.
+    /// Whether any job's result has yet to be collected.
     pub(crate) const fn is_busy(&self) -> bool {
         self.running > 0
     }
 
-    /// The next result. After the loop was woken, call this until it returns `None`.
+    /// Returns the next result without blocking. After a wakeup, call this until it returns `None`.
     pub(crate) fn poll(&mut self) -> Option<T> {
         self.wait(None)
     }
 
-    /// Waits for the next result until the deadline, if there is one.
+    /// Returns the next result, blocking until `deadline` if one is given.
     pub(crate) fn wait(&mut self, deadline: Option<Instant>) -> Option<T> {
-        // Usually there are no jobs. Each turn asks, and the channel has memory of its own.
+        // This runs on every iteration and there are usually no jobs, so avoid touching the channel's memory.
         if !self.is_busy() {
             return None;
         }
@@ -89,11 +90,11 @@ impl<T: Send + 'static> Helpers<T> {
     fn spawn(&self, job: Job<T>) {
         let (results, waker) = (self.sender.clone(), self.waker.clone());
         let carry_out = move |job: Job<T>, thread| {
-            // Both fail only after the end of the loop, when no caller waits.
+            // Both calls fail only after the event loop has shut down, when nobody needs the result.
             let _ = results.send(job(thread));
             let _ = waker.map(|waker| waker.wake());
         };
-        // The job follows when there is a thread. A job that is given to one that can't start is lost.
+        // Send the job only after the thread has started, because a failed spawn drops its closure.
         let (sender, receiver) = channel();
         let body = carry_out.clone();
         let thread = thread::Builder::new().name(self.name.to_owned());
@@ -105,10 +106,10 @@ impl<T: Send + 'static> Helpers<T> {
     }
 }
 
-/// Looks up host names. Its results have the numbers of the requests.
+/// Resolves hostnames. Each result is tagged with its request ID.
 pub(crate) type Resolver = Helpers<(u64, Result<Vec<IpAddr>, String>)>;
 
-/// Most host names that are looked up at once.
+/// Maximum number of concurrent lookups.
 const LOOKUPS_MAX: usize = 4;
 
 impl Resolver {
@@ -116,7 +117,7 @@ impl Resolver {
         Self::new("resolver", LOOKUPS_MAX, Some(waker))
     }
 
-    /// Starts to look up a name.
+    /// Starts resolving a hostname.
     pub(crate) fn look_up(&mut self, request: u64, host: String) {
         self.start(move |thread| {
             let found = thread.and_then(|()| (&*host, 0).to_socket_addrs());
@@ -144,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn jobs_run_on_threads_and_a_bounded_number_at_once() {
+    fn jobs_run_on_threads_with_bounded_concurrency() {
         let mut helpers = Helpers::new("helper", 2, None);
         let (allow, allowed) = channel::<()>();
         let allowed = Arc::new(std::sync::Mutex::new(allowed));

@@ -1,10 +1,10 @@
-//! Listening sockets: TCP and Unix.
+//! TCP and Unix socket listeners.
 //!
-//! Only the owner of a Unix socket can open the file. It is removed with the listener; one left by a crashed agent is
-//! replaced.
+//! A Unix socket is accessible only to its owner. The socket file is removed when the listener is dropped, and a stale file left
+//! by a crashed agent is replaced.
 //!
-//! If the system has no free descriptors, a listener pauses. Waiting connections stay in the kernel, and existing
-//! clients are served as before. The listener tries again after [`REST`], so it never spins.
+//! When file descriptors run out, the listener backs off for [`ACCEPT_BACKOFF`] instead of spinning. Pending connections stay in the
+//! kernel's backlog, and existing clients are unaffected.
 
 use std::io;
 use std::net::SocketAddr;
@@ -29,10 +29,10 @@ use crate::sessions::Peer;
 use crate::util::address::{AddrParts, RpcAddr};
 use crate::util::keepalive::keep_alive;
 
-/// How long a listener pauses when it can't accept.
-const REST: Duration = Duration::from_millis(250);
-/// Shortest time between log lines about that.
-const TOLD_EVERY: Duration = Duration::from_secs(10);
+/// Backoff after a failed `accept`.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(250);
+/// Minimum interval between log messages about failed accepts.
+const ACCEPT_ERROR_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Permissions of a Unix socket: only its owner may connect.
 #[cfg(unix)]
@@ -48,7 +48,7 @@ enum Kind {
     Unix {
         listener: UnixListener,
         path: PathBuf,
-        /// Number of connections so far.
+        /// Number of connections accepted so far.
         accepted: u64,
     },
 }
@@ -57,14 +57,14 @@ enum Kind {
 #[derive(Debug)]
 pub(crate) struct Listener {
     kind: Kind,
-    /// Whether connections may wait.
+    /// Whether connections may be pending.
     ready: bool,
     resting_until: Option<Instant>,
     told_at: Option<Instant>,
 }
 
 impl Listener {
-    /// Listens at an address. [Register](Self::register) the listener next.
+    /// Binds a listener to `address`. The caller must then [register](Self::register) it.
     pub(crate) fn open(address: &RpcAddr) -> Result<Self, ListenError> {
         let failed = |source| ListenError::new(address.clone(), source);
         #[cfg(unix)]
@@ -76,12 +76,12 @@ impl Listener {
             };
             return Ok(Self::new(kind));
         }
-        // A name is only looked up here, during the start, when blocking is harmless.
+        // Hostnames are resolved only here, during startup, when blocking is harmless.
         let found = address.tcp().and_then(AddrParts::resolve);
         found.and_then(Self::bind).map_err(failed)
     }
 
-    /// Listens at a TCP address.
+    /// Binds a TCP listener to `addr`.
     pub(super) fn bind(addr: SocketAddr) -> io::Result<Self> {
         let listener = bind::tcp_listener(addr)?;
         let addr = bind::bound_as(addr, listener.local_addr()?);
@@ -106,7 +106,7 @@ impl Listener {
         registry.register(listener, token, Interest::READABLE)
     }
 
-    /// The bound address, with the port that the system chose. For a wildcard it has the requested family.
+    /// Returns the bound address, including the assigned port. A wildcard is reported in the requested address family.
     pub(crate) fn local_address(&self) -> RpcAddr {
         match &self.kind {
             Kind::Tcp { addr, .. } => (*addr).into(),
@@ -115,7 +115,7 @@ impl Listener {
         }
     }
 
-    /// The bound TCP address; `None` for a Unix socket.
+    /// Returns the bound TCP address, or `None` for a Unix socket.
     pub(crate) fn socket_address(&self) -> Option<SocketAddr> {
         match &self.kind {
             Kind::Tcp { addr, .. } => Some(*addr),
@@ -124,7 +124,7 @@ impl Listener {
         }
     }
 
-    /// Notes that connections wait.
+    /// Records that connections are pending.
     pub(crate) fn note_ready(&mut self) {
         self.ready = true;
     }
@@ -134,18 +134,18 @@ impl Listener {
         self.ready && self.resting_until.is_none_or(|until| until <= now)
     }
 
-    /// The end of the pause, if there is one.
-    pub(crate) fn rest_ends(&self) -> Option<Instant> {
+    /// Returns when the current backoff expires, if there is one.
+    pub(crate) fn accept_backoff_deadline(&self) -> Option<Instant> {
         self.resting_until
     }
 
-    /// The next connection; `None` if none waits.
+    /// Accepts the next pending connection, if any.
     pub(crate) fn accept(&mut self, now: Instant) -> Option<(Socket, Peer)> {
         self.resting_until = None;
         loop {
             let accepted = match &mut self.kind {
                 Kind::Tcp { listener, .. } => listener.accept().map(|(stream, from)| {
-                    // Answers are written as a whole, so waiting for more data would only add latency.
+                    // Responses are written whole, so Nagle's algorithm would only add latency.
                     let _ = stream.set_nodelay(true);
                     keep_alive(&stream);
                     (stream.into(), Peer::Tcp(bind::unmapped(from)))
@@ -166,10 +166,10 @@ impl Listener {
                         return None;
                     }
                     io::ErrorKind::Interrupted => {}
-                    // The client has gone meanwhile; the second is how Windows says it.
+                    // The client disconnected before it was accepted. Windows reports this as a reset.
                     io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset => {}
                     _ => {
-                        if self.begin_rest(now) {
+                        if self.start_accept_backoff(now) {
                             let at = self.local_address();
                             error!(
                                 "agent: Failed to accept a connection at {at}: {error}; will retry"
@@ -182,12 +182,12 @@ impl Listener {
         }
     }
 
-    /// Begins a pause. Returns whether to log the reason.
-    pub(super) fn begin_rest(&mut self, now: Instant) -> bool {
-        self.resting_until = Some(now + REST);
+    /// Starts a backoff period. Returns whether the caller should log the cause.
+    pub(super) fn start_accept_backoff(&mut self, now: Instant) -> bool {
+        self.resting_until = Some(now + ACCEPT_BACKOFF);
         let tells = self
             .told_at
-            .is_none_or(|told| now.duration_since(told) >= TOLD_EVERY);
+            .is_none_or(|told| now.duration_since(told) >= ACCEPT_ERROR_LOG_INTERVAL);
         if tells {
             self.told_at = Some(now);
         }
@@ -211,13 +211,13 @@ impl Drop for Listener {
 
 #[cfg(unix)]
 fn bind_unix(path: &Path) -> io::Result<UnixListener> {
-    // If another process listens on the socket, it stays, and binding fails.
+    // Remove only a stale socket. If another process is listening, the file stays and the bind fails.
     let probe = std::os::unix::net::UnixStream::connect;
     let is_refused = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
     if is_socket(path) && probe(path).is_err_and(is_refused) {
         std::fs::remove_file(path)?;
     }
-    // The permissions must be right from the start, so the umask is changed around the bind.
+    // Change the umask around the bind, so that the socket never exists with looser permissions.
     let mask = rustix::process::umask(UNIX_SOCKET_MODE.complement());
     let bound = UnixListener::bind(path);
     rustix::process::umask(mask);

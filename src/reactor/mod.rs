@@ -1,13 +1,12 @@
-//! The only code that touches sockets, processes, signals and the clock.
+//! The I/O layer: the only code that touches sockets, processes, signals and the clock.
 //!
-//! Its parts share one mio `Poll`, which [`node::Server`](crate::node::Server) owns: the sockets of RPC clients and
-//! their listeners, the gossip port and the streams to other nodes, look-ups of names, child processes and multicast DNS.
-//! They do not interpret data: received bytes go to the caller or to a function that it passes, and commands come from
-//! outside.
+//! Its components share one mio `Poll`, owned by [`node::Server`](crate::node::Server). They cover client sockets and listeners,
+//! the gossip port and peer streams, name resolution, child processes and multicast DNS. No component interprets data: received
+//! bytes are returned to the caller or passed to a callback, and commands come from the layers above.
 //!
-//! Readiness is edge-triggered. Each part remembers it until a read or write would block, and reports when it has more
-//! work than one turn's share. A transfer of less than possible also shows (`socket::PART_MEANS_BLOCKED`) that the next one would
-//! block, but only on Unix.
+//! Readiness is edge-triggered. Each component caches readiness until a read or write would block, and reports whether work
+//! remains when its time slice ends. On Unix, a short read or write also implies that the next call would block
+//! (`socket::SHORT_IO_MEANS_BLOCKED`).
 
 #[cfg(all(feature = "agent", not(unix)))]
 compile_error!(
@@ -47,11 +46,11 @@ pub(crate) use signal_hook_mio::v1_0::Signals;
 #[cfg(not(unix))]
 pub(crate) use windows::Signals;
 
-/// Random data for `Serf::new`. They come from the system each time, so that nothing repeats if
-/// a virtual machine is cloned or set back.
+/// Returns a random number generator for `Serf::new`. Every call to the generator reads from the operating system, so values do
+/// not repeat when a virtual machine is cloned or restored from a snapshot.
 ///
 /// # Panics
-/// The generator panics if the system has no random data, since nothing would be safe then.
+/// The generator panics if the operating system cannot supply randomness, because continuing would be insecure.
 #[cfg(feature = "gossip")]
 pub fn system_random() -> impl rand::CryptoRng + Copy + Send + Sync + 'static {
     rand::rand_core::UnwrapErr(rand::rngs::SysRng)

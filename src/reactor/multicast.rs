@@ -1,8 +1,8 @@
-//! The sockets of multicast DNS. For each IP version there is one for the group, which other responders on this machine
-//! share, and one for questions, which gets only the answers to them.
+//! Multicast DNS sockets.
 //!
-//! The group's sockets are bound to the group's address and join it on one interface, so packets to this machine's own
-//! address or from another network do not arrive.
+//! Each address family has two sockets: a group socket, whose port is shared with other responders on the host, and a query
+//! socket, which receives only the responses to our queries. Group sockets bind to the group address and join the group on a
+//! single interface, so they receive neither unicast packets nor packets from other networks.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
@@ -15,43 +15,45 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::socket::PacketSocket;
 use crate::mdns::{Destination, GROUP_V4, GROUP_V6, PORT, Transmit, Via};
 
-/// Hop limit of packets. Receivers may ignore packets with less, as they come from another network (RFC 6762, 11).
+/// Hop limit for outgoing packets. Receivers may ignore packets with a lower limit as coming from another network (RFC 6762,
+/// section 11).
 const HOPS: u32 = 255;
-/// Packets read per turn. One with as many and as long names as are read takes some 0.4 ms.
+/// Maximum packets read per event loop iteration. A packet with the maximum number and length of names takes about 0.4 ms to
+/// process.
 pub(crate) const PACKETS_PER_TURN: usize = 16;
 
 /// The network interface that multicast DNS uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MulticastInterface {
-    /// Its name.
+    /// The interface name.
     pub name: String,
-    /// The system's number for it.
+    /// The interface index assigned by the operating system.
     pub index: u32,
-    /// Its IPv4 address.
+    /// The interface's IPv4 address.
     pub v4: Option<Ipv4Addr>,
     /// Whether to use IPv6.
     pub v6: bool,
 }
 
-/// One of the sockets.
+/// A group socket or a query socket.
 #[derive(Debug)]
 struct Port {
     socket: PacketSocket,
     via: Via,
     group: SocketAddr,
-    /// Whether the last question could be sent.
+    /// Whether the last query was sent successfully.
     works: bool,
 }
 
-/// The sockets of multicast DNS.
+/// The set of sockets used for multicast DNS.
 #[derive(Debug)]
 pub struct MulticastPort(Vec<Port>);
 
 impl MulticastPort {
-    /// Takes part in multicast DNS on an interface.
+    /// Opens the multicast DNS sockets on an interface.
     ///
     /// # Errors
-    /// The system refuses both IP versions, or all that the interface has.
+    /// Fails if none of the interface's address families can be used.
     pub fn open(interface: &MulticastInterface) -> io::Result<Self> {
         let v4 = interface.v4.map(open_v4);
         let v6 = interface.v6.then(|| open_v6(interface.index));
@@ -76,7 +78,7 @@ impl MulticastPort {
         Ok(Self(ports))
     }
 
-    /// Number of tokens.
+    /// Number of poll tokens required.
     pub(crate) const TOKENS: usize = 4;
 
     pub(crate) fn register(&mut self, registry: &Registry, first_token: usize) -> io::Result<()> {
@@ -86,7 +88,7 @@ impl MulticastPort {
         Ok(())
     }
 
-    /// Notes an event of the poll. `token` counts from the first one.
+    /// Records a readiness event. `token` is relative to the first token.
     pub(crate) fn note_ready(&mut self, registry: &Registry, token: usize, event: &Event) {
         if let Some(port) = self.0.get_mut(token) {
             port.socket.note_ready(registry, event);
@@ -97,7 +99,7 @@ impl MulticastPort {
         self.0.iter().any(|port| port.socket.has_packets())
     }
 
-    /// The next packet: its length in `buffer`, its socket, and its sender.
+    /// Receives the next packet into `buffer`. Returns its length, the receiving socket and the source address.
     pub(crate) fn receive(&mut self, buffer: &mut [u8]) -> Option<(usize, Via, SocketAddr)> {
         self.0.iter_mut().find_map(|port| {
             let (length, from) = port.socket.receive(buffer)?;
@@ -123,7 +125,7 @@ impl MulticastPort {
 }
 
 impl Port {
-    /// Sends a question. Logs when this begins or ceases to work.
+    /// Sends a query, and logs when sending starts to fail or recovers.
     fn ask(&mut self, registry: &Registry, payload: &[u8]) {
         let sent = self.socket.send(registry, self.group, payload);
         match &sent {
@@ -166,7 +168,7 @@ fn open_v6(index: u32) -> io::Result<[Port; 2]> {
     })
 }
 
-/// Opens the group's socket, which joins it, and one at any port for questions.
+/// Opens the group socket and joins the group, then opens a query socket on an ephemeral port.
 fn open(
     group: SocketAddr,
     any: IpAddr,

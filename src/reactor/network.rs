@@ -1,11 +1,11 @@
-//! Carries out a cluster's commands for the network, and passes the network's events to it.
+//! The cluster's network driver: executes network commands and feeds network events back to the cluster.
 //!
-//! It owns the sockets of the gossip port and the streams to other nodes. The work per turn is bounded: one buffer is
-//! read from each stream, and datagrams and streams are handled within their [`Share`](crate::util::work::Share) of the turn. Further
-//! datagrams wait in the socket's buffer.
+//! The driver owns the gossip port's sockets and the streams to other nodes. Work per event loop iteration is bounded: each
+//! stream gets one read, and datagrams and streams each have a time slice ([`TimeSlice`](crate::util::work::TimeSlice)). Unread
+//! datagrams stay in the socket's receive buffer.
 //!
-//! A node at a link-local IPv6 address (`fe80::1%eth0`) reaches others through the same interface. Gossip can't express such
-//! a zone, so it is added here to the addresses that packets and streams go to, and removed from those they come from.
+//! A node bound to a link-local IPv6 address (`fe80::1%eth0`) reaches its peers through the same interface. The gossip protocol
+//! cannot carry a zone, so the driver adds the zone to destination addresses and strips it from source addresses.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -22,12 +22,12 @@ use super::socket::{PacketSocket, Progress, Socket};
 use super::{bind, process};
 use crate::model::{NetworkCommand, NetworkEvent, StreamId};
 use crate::sessions::Peer;
-use crate::util::work::{Clock, TURN_SHARE};
+use crate::util::work::{Clock, TURN_SLICE};
 
-/// Most bytes written to a stream per turn: the state of a node in a large cluster can have megabytes.
+/// Maximum bytes written to a stream per event loop iteration. In a large cluster, the push/pull state can be several megabytes.
 const WRITTEN_PER_TURN: usize = 256 * 1024;
 
-/// Handles the network's events.
+/// Callback that receives network events.
 pub(crate) type Sink<'a> = &'a mut dyn FnMut(NetworkEvent<'_>);
 
 /// A stream to another node.
@@ -36,24 +36,24 @@ struct Stream {
     token: usize,
     socket: Socket,
     connected: bool,
-    /// The poll has called the socket writable: it is connected, or that has failed.
+    /// Whether the poller has reported the socket as writable, meaning that the connection attempt has succeeded or failed.
     writable: bool,
     closing: bool,
-    /// Whether the stream is in the queue.
+    /// Whether the stream is in the ready queue.
     queued: bool,
     outgoing: VecDeque<u8>,
 }
 
-/// Carries out a cluster's commands for the network.
+/// Executes a cluster's network commands.
 pub(crate) struct Network {
     pub(crate) port: Option<GossipPort>,
     resolver: Resolver,
     first_token: usize,
     streams: HashMap<StreamId, Stream>,
-    /// The streams of the poll's tokens. Numbers are not reused until 2^31 streams have been opened.
+    /// Maps poll tokens to streams. Tokens are not reused until 2^31 streams have been opened.
     tokens: HashMap<usize, StreamId>,
     next_token: usize,
-    /// Streams that may have something to read, or whose socket may take more.
+    /// Streams that may be readable or writable.
     ready: VecDeque<StreamId>,
 }
 
@@ -70,24 +70,24 @@ impl Network {
         }
     }
 
-    /// Whether there is something to do without waiting for the poll.
+    /// Whether work is pending that does not depend on a new readiness event.
     pub(crate) fn has_work(&self, now: Instant) -> bool {
         let accepts = |port: &GossipPort| port.listener.may_accept(now);
         !self.ready.is_empty() || self.has_packets() || self.port.as_ref().is_some_and(accepts)
     }
 
-    /// Whether packets may wait.
+    /// Whether the UDP socket may be readable.
     pub(crate) fn has_packets(&self) -> bool {
         let port = self.port.as_ref();
         port.is_some_and(|port| port.packets.has_packets())
     }
 
-    /// The end of the listener's pause, if there is one.
+    /// Returns when the listener's backoff expires, if there is one.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        self.port.as_ref()?.listener.rest_ends()
+        self.port.as_ref()?.listener.accept_backoff_deadline()
     }
 
-    /// Accepts streams from other nodes, within their share of the turn.
+    /// Accepts streams from other nodes for at most one time slice.
     pub(crate) fn accept(
         &mut self,
         now: Instant,
@@ -95,7 +95,7 @@ impl Network {
         registry: &Registry,
         sink: Sink<'_>,
     ) {
-        let mut share = clock.share(TURN_SHARE);
+        let mut share = clock.share(TURN_SLICE);
         while !share.is_over() {
             let port = self.port.as_mut();
             let port = port.filter(|port| port.listener.may_accept(now));
@@ -115,12 +115,12 @@ impl Network {
         }
     }
 
-    /// Reads packets, within their share of the turn.
+    /// Reads packets for at most one time slice.
     pub(crate) fn read_packets(&mut self, clock: Clock, sink: Sink<'_>, scratch: &mut [u8]) {
         if !self.has_packets() {
             return;
         }
-        let mut share = clock.share(TURN_SHARE).begun();
+        let mut share = clock.share(TURN_SLICE).begun();
         while let Some(port) = &mut self.port
             && let Some((length, from)) = port.packets.receive(scratch)
         {
@@ -133,14 +133,14 @@ impl Network {
         }
     }
 
-    /// Passes the results of look-ups to the cluster.
+    /// Delivers completed name lookups to the cluster.
     pub(crate) fn take_resolved(&mut self, sink: Sink<'_>) {
         while let Some((request, result)) = self.resolver.poll() {
             sink(NetworkEvent::Resolved { request, result });
         }
     }
 
-    /// Carries out a command of the cluster.
+    /// Executes a network command from the cluster.
     pub(crate) fn carry_out(
         &mut self,
         registry: &Registry,
@@ -186,7 +186,7 @@ impl Network {
         }
     }
 
-    /// Changes a stream, and writes what waits.
+    /// Applies `change` to a stream, then writes its pending output.
     fn change(&mut self, sink: Sink<'_>, id: StreamId, change: impl FnOnce(&mut Stream)) {
         if let Some(stream) = self.streams.get_mut(&id) {
             change(stream);
@@ -218,14 +218,15 @@ impl Network {
         Ok(())
     }
 
-    /// Notes an event of the poll for the stream with this token.
+    /// Records a readiness event for the stream with the given token.
     pub(crate) fn note_ready(&mut self, token: Token, event: &mio::event::Event) {
         if let Some(&id) = self.tokens.get(&token.0) {
             let Some(stream) = self.streams.get_mut(&id) else {
                 return;
             };
             stream.writable |= event.is_writable();
-            // After each read that would block, Windows reports again that there is room.
+            // Windows reports writability again after every read that would block, so ignore it unless there is something to
+            // write.
             let is_news = event.is_readable() || event.is_read_closed() || event.is_error();
             if is_news || !stream.connected || !stream.outgoing.is_empty() {
                 self.enqueue(id);
@@ -233,7 +234,7 @@ impl Network {
         }
     }
 
-    /// Whether a stream is connected. The cluster is told when that is decided.
+    /// Whether a stream is connected. Notifies the cluster when a connection attempt succeeds or fails.
     fn is_connected(&mut self, sink: Sink<'_>, id: StreamId) -> bool {
         let Some(stream) = self.streams.get_mut(&id) else {
             return false;
@@ -263,12 +264,12 @@ impl Network {
         }
     }
 
-    /// Writes to every stream that may be ready and reads from it, once, within the turn's share.
+    /// Writes to and reads from each ready stream once, for at most one time slice.
     pub(crate) fn serve(&mut self, clock: Clock, sink: Sink<'_>, scratch: &mut [u8]) {
         if self.ready.is_empty() {
             return;
         }
-        let mut share = clock.share(TURN_SHARE).begun();
+        let mut share = clock.share(TURN_SLICE).begun();
         for _ in 0..self.ready.len() {
             if let Some(id) = self.ready.pop_front() {
                 self.serve_one(sink, scratch, id);
@@ -302,7 +303,7 @@ impl Network {
         }
     }
 
-    /// Writes as much as the socket takes, within the limit per turn.
+    /// Writes pending output until the socket would block or the per-iteration limit is reached.
     fn write(&mut self, sink: Sink<'_>, id: StreamId) {
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
@@ -345,12 +346,12 @@ impl Network {
     }
 }
 
-/// Size of the system's buffer for received packets, in bytes (memberlist's `udpRecvBufSize`).
+/// Requested size of the UDP receive buffer, in bytes (memberlist's `udpRecvBufSize`).
 const RECEIVE_BUFFER_BYTES: usize = 2 * 1024 * 1024;
 /// Number of attempts to find a port that is free for both TCP and UDP.
 const BIND_ATTEMPTS: usize = 10;
 
-/// A UDP socket and a TCP listener at one address.
+/// A UDP socket and a TCP listener bound to the same address.
 #[derive(Debug)]
 pub struct GossipPort {
     pub(crate) packets: PacketSocket,
@@ -359,10 +360,10 @@ pub struct GossipPort {
 }
 
 impl GossipPort {
-    /// Binds both. For port 0 the system chooses one port for both. A wildcard covers IPv4 and IPv6.
+    /// Binds both sockets. With port 0, both get the same ephemeral port. A wildcard address covers IPv4 and IPv6.
     ///
     /// # Errors
-    /// The address is in use or does not belong to this machine.
+    /// Fails if the address is in use or is not a local address.
     pub fn bind(addr: SocketAddr) -> io::Result<Self> {
         let mut left = if addr.port() == 0 { BIND_ATTEMPTS } else { 1 };
         loop {
@@ -378,7 +379,7 @@ impl GossipPort {
         let listener = Listener::bind(addr)?;
         let addr = listener.socket_address().unwrap_or(addr);
         let packets = PacketSocket::bind(addr)?;
-        packets.ask_for_buffer(RECEIVE_BUFFER_BYTES);
+        packets.request_recv_buffer(RECEIVE_BUFFER_BYTES);
         Ok(Self {
             packets,
             listener,
@@ -386,12 +387,12 @@ impl GossipPort {
         })
     }
 
-    /// The bound address with its port. For a wildcard it has the requested family, although both are covered.
+    /// Returns the bound address and port. A wildcard is reported in the requested address family, although it covers both.
     pub const fn local_addr(&self) -> SocketAddr {
         self.addr
     }
 
-    /// The zone of link-local addresses.
+    /// Returns the zone to use for link-local addresses.
     fn zone(&self) -> u32 {
         bind::zone(self.addr)
     }
@@ -406,14 +407,14 @@ impl GossipPort {
         self.listener.register(registry, listener)
     }
 
-    /// The next stream that another node has opened.
+    /// Accepts the next inbound stream from another node.
     pub(crate) fn accept(&mut self, now: Instant) -> Option<(Socket, SocketAddr)> {
         let (socket, Peer::Tcp(from)) = self.listener.accept(now)? else {
             return None;
         };
-        // The other node will try again, but files and event handlers would fail.
+        // Keep the last file descriptors for files and event handlers, which would fail without them. The peer will retry.
         if process::is_last(&socket) {
-            if self.listener.begin_rest(now) {
+            if self.listener.start_accept_backoff(now) {
                 log::error!(
                     "memberlist: Closing a TCP connection: the remaining file descriptors are reserved for files and event handlers"
                 );

@@ -1,53 +1,55 @@
-//! This process: its open descriptors, its processor time and its memory.
+//! Process resources: file descriptors, CPU time and memory.
 //!
-//! Each client needs a descriptor. Systems start programs with a soft limit far below the hard one, for programs that use
-//! `select`. This program does not, so it may raise the limit; its children get the original one back.
+//! Each client needs a file descriptor. The default soft limit is usually far below the hard limit, for the sake of applications
+//! that use `select`. serfling does not use `select`, so it can raise the soft limit. Child processes get the original limit
+//! back.
 //!
-//! Clients may not use all descriptors: some are reserved for gossip's streams, files and event handlers, and the last
-//! few of these are not for streams that other nodes open. The system always assigns the lowest free number, so a new
-//! descriptor's number shows how many are in use.
+//! Clients cannot use every file descriptor. A reserve is kept for gossip streams, files and event handlers, and the last part
+//! of that reserve is also off limits to inbound streams. The kernel always assigns the lowest free number, so a new file
+//! descriptor's number indicates how many are in use.
 
+#[cfg(all(unix, feature = "serf"))]
+pub(crate) use unix::suspended_time;
 #[cfg(unix)]
 pub use unix::{
     descriptor_limit, machine_time, processor_time, raise_descriptor_limit, resident_bytes,
 };
-#[cfg(all(unix, feature = "serf"))]
-pub(crate) use unix::suspended_time;
 #[cfg(unix)]
 pub(super) use unix::{is_last, spawn};
 
-/// Largest number of sockets; this system has no limit.
+/// Returns `None`, because this platform has no file descriptor limit.
 #[cfg(not(unix))]
 pub const fn descriptor_limit() -> Option<u64> {
     None
 }
 
-/// Whether a new socket uses one of the descriptors that are not for streams of other nodes.
+/// Whether a new socket uses a file descriptor that is off limits to inbound streams. Always `false` on this platform.
 #[cfg(not(unix))]
 pub(super) const fn is_last(_: &super::socket::Socket) -> bool {
     false
 }
 
-/// Number of reserved descriptors for a limit: a quarter, but no more than 128.
+/// Number of reserved file descriptors: a quarter of `limit`, capped at 128.
 fn reserve(limit: u64) -> u64 {
     (limit / 4).min(128)
 }
 
-/// Largest number of outputs of ended children that this process reads itself, for a limit: an eighth, but no more than 1024.
+/// Number of file descriptors allowed for the open pipes of exited children: an eighth of `limit`, capped at 1024.
 fn leftovers(limit: u64) -> u64 {
     (limit / 8).min(1024)
 }
 
-/// Largest number of outputs of ended children that this process reads itself.
+/// Maximum number of pipes of exited children that this process drains itself.
 pub(super) fn leftovers_max() -> usize {
     let limit = descriptor_limit().unwrap_or(u64::MAX);
     usize::try_from(leftovers(limit)).unwrap_or(usize::MAX)
 }
 
-/// Largest number of clients at the moment.
+/// Maximum number of clients under the current file descriptor limit.
 pub(crate) fn clients_max() -> usize {
     let clients = descriptor_limit().map_or(u64::MAX, |limit| {
-        // The loop, listeners, the log and collectors have up to 24. There is always room for four clients.
+        // The event loop, listeners, log and metrics collectors use up to 24 file descriptors. Always allow at least four
+        // clients.
         let kept = 24 + reserve(limit) + leftovers(limit);
         limit.saturating_sub(kept).max(4)
     });
@@ -67,13 +69,13 @@ mod unix {
 
     use super::reserve;
 
-    /// The limits with which the process was started, if they were raised.
+    /// The process's original limits, set only if they were raised.
     static GIVEN: OnceLock<Rlimit> = OnceLock::new();
 
-    /// Raises the soft limit of descriptors to the hard one. Later children get the original limit.
+    /// Raises the soft file descriptor limit to the hard limit. Children spawned later get the original limit.
     ///
     /// # Errors
-    /// The system's error. The limit has not changed then.
+    /// Returns the OS error, in which case the limit is unchanged.
     pub fn raise_descriptor_limit() -> io::Result<()> {
         let given = getrlimit(Resource::Nofile);
         if given.current == given.maximum {
@@ -84,37 +86,35 @@ mod unix {
             maximum: given.maximum,
         };
         setrlimit(Resource::Nofile, raised)?;
-        // A second call changes nothing: the first has stored the original limits.
+        // Only the first call stores a value, which preserves the original limits.
         let _ = GIVEN.set(given);
         Ok(())
     }
 
-    /// The present limit of descriptors; `None` for no limit.
+    /// Returns the current soft file descriptor limit, or `None` if it is unlimited.
     pub fn descriptor_limit() -> Option<u64> {
         getrlimit(Resource::Nofile).current
     }
 
-    /// Whether a new descriptor is one of those that are not for streams of other nodes: the last quarter of the reserve.
+    /// Whether a new file descriptor falls in the last quarter of the reserve, which is off limits to inbound streams.
     pub(in crate::reactor) fn is_last(descriptor: &impl AsFd) -> bool {
         let number = u64::try_from(descriptor.as_fd().as_raw_fd()).unwrap_or(0);
         descriptor_limit().is_some_and(|limit| number >= limit - reserve(limit) / 4)
     }
 
-    /// Starts a child, on Linux with the original limits.
+    /// Spawns a child. On Linux, also restores the original file descriptor limits for the child.
     pub(in crate::reactor) fn spawn(command: &mut Command) -> std::io::Result<Child> {
         let child = command.spawn()?;
         #[cfg(target_os = "linux")]
         if let Some(given) = GIVEN.get() {
             let pid = rustix::process::Pid::from_child(&child);
-            // The child is already running, but has not got any input yet. If it has already ended, this fails and does no
-            // harm.
+            // The child is already running but has not received any input yet. If it has already exited, this fails harmlessly.
             let _ = rustix::process::prlimit(Some(pid), Resource::Nofile, *given);
         }
         Ok(child)
     }
 
-    /// Processor time that this process has used, with all its threads. `None` on NetBSD, for which `rustix` has no such
-    /// clock.
+    /// Returns the CPU time used by all threads of this process, or `None` on NetBSD, where `rustix` lacks the clock.
     pub fn processor_time() -> Option<Duration> {
         #[cfg(not(target_os = "netbsd"))]
         return Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).ok();
@@ -122,7 +122,7 @@ mod unix {
         return None;
     }
 
-    /// Time since the machine started. On Linux it also passes while the machine sleeps.
+    /// Returns the time since boot. On Linux, this includes time spent suspended.
     pub fn machine_time() -> Duration {
         #[cfg(target_os = "linux")]
         let clock = ClockId::Boottime;
@@ -140,7 +140,7 @@ mod unix {
         total.saturating_sub(awake.unwrap_or(total))
     }
 
-    /// Memory that this process holds, in bytes. `None` on systems without Linux's `/proc`.
+    /// Returns the resident set size in bytes, or `None` on systems without Linux's `/proc`.
     pub fn resident_bytes() -> Option<usize> {
         let text = std::fs::read_to_string("/proc/self/statm").ok()?;
         let pages: usize = text.split(' ').nth(1)?.parse().ok()?;
@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_part_is_kept_from_clients() {
+    fn descriptor_reserve_is_a_capped_quarter() {
         for limit in [0, 1, 3, 16, 64, 1024, 65_536, u64::MAX] {
             let kept = reserve(limit);
             assert!(kept <= limit / 4 && kept <= 128);

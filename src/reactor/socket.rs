@@ -1,5 +1,5 @@
-//! Sockets: connected byte streams, TCP or Unix, and UDP. Packets that the system does not accept at once wait in a bounded
-//! queue.
+//! Non-blocking wrappers for stream sockets (TCP and Unix) and UDP sockets. UDP packets that cannot be sent immediately wait in
+//! a bounded queue.
 
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
@@ -16,9 +16,9 @@ use mio::{Interest, Registry, Token};
 use super::bind::{self, ListenError};
 use crate::util::address::{AddrParts, RpcAddr};
 
-/// Whether the poll reports a socket again after a read or write that transferred less than it could have. On Unix this saves
-/// the call that would block. On Windows mio asks the system for news only after that call.
-pub(crate) const PART_MEANS_BLOCKED: bool = cfg!(unix);
+/// Whether a short read or write guarantees a new readiness event. On Unix it does, which saves the system call that would
+/// return `WouldBlock`. On Windows, mio rearms the socket only after such a call.
+pub(crate) const SHORT_IO_MEANS_BLOCKED: bool = cfg!(unix);
 
 /// A connected byte stream.
 #[derive(Debug)]
@@ -58,14 +58,14 @@ pub(crate) enum Progress {
     Bytes(usize),
     /// The peer has closed its side.
     Ended,
-    /// It would block. The poll will report when to continue.
+    /// The operation would block. A readiness event will signal when to retry.
     Blocked,
     /// The connection is broken.
     Broken(io::Error),
 }
 
 impl Socket {
-    /// Registers the socket with the poll as `token`.
+    /// Registers the socket with the poller under `token`.
     pub(crate) fn register(&mut self, registry: &Registry, token: Token) -> io::Result<()> {
         let interest = Interest::READABLE | Interest::WRITABLE;
         match self {
@@ -75,17 +75,17 @@ impl Socket {
         }
     }
 
-    /// Fixes the size of the kernel's buffers of a TCP socket, which turns off their automatic growth.
+    /// Sets the kernel buffer sizes of a TCP socket, which disables buffer autotuning.
     pub(crate) fn set_buffer_bytes(&self, bytes: usize) {
         if let Self::Tcp(stream) = self {
             let socket = socket2::SockRef::from(stream);
-            // The connection works with any buffer size.
+            // Errors are ignored because the connection works with any buffer size.
             let _ = socket.set_send_buffer_size(bytes);
             let _ = socket.set_recv_buffer_size(bytes);
         }
     }
 
-    /// The error of a failed connection attempt, if there is one.
+    /// Returns the error from a failed connection attempt, if any.
     pub(crate) fn take_error(&self) -> io::Result<()> {
         let error = match self {
             Self::Tcp(stream) => stream.take_error(),
@@ -115,9 +115,9 @@ impl Socket {
         })
     }
 
-    /// Closes our side. The peer gets the end of the stream after all data.
+    /// Shuts down the write half. The peer sees end of stream after the remaining data.
     pub(crate) fn end(&self) {
-        // This fails if the connection is already gone.
+        // This fails harmlessly if the connection is already closed.
         let _ = match self {
             Self::Tcp(stream) => stream.shutdown(Shutdown::Write),
             #[cfg(unix)]
@@ -126,7 +126,7 @@ impl Socket {
     }
 }
 
-/// Reads or writes once, also if a signal interrupts it.
+/// Performs one read or write, retrying if interrupted by a signal.
 pub(super) fn once(mut operation: impl FnMut() -> io::Result<usize>) -> Progress {
     loop {
         match operation() {
@@ -147,12 +147,12 @@ const UNSENT_MAX: usize = 1024;
 pub(crate) struct PacketSocket {
     socket: UdpSocket,
     token: Token,
-    /// The address that it is bound to.
+    /// The IP address that the socket is bound to.
     local: IpAddr,
-    /// Whether packets may wait to be received.
+    /// Whether the socket may be readable.
     ready: bool,
-    /// Packets that wait for room in the system's buffer. Only then does the poll report room: otherwise every packet that has
-    /// left would wake the loop.
+    /// Packets waiting for space in the send buffer. Write interest is registered only while this queue is nonempty, because
+    /// otherwise every transmitted packet would wake the event loop.
     unsent: VecDeque<(SocketAddr, Vec<u8>)>,
 }
 
@@ -162,7 +162,7 @@ impl PacketSocket {
         Self::new(bind::udp_socket(addr)?)
     }
 
-    /// Uses a bound socket.
+    /// Wraps a bound socket.
     pub(super) fn new(socket: UdpSocket) -> io::Result<Self> {
         Ok(Self {
             local: socket.local_addr()?.ip(),
@@ -179,8 +179,8 @@ impl PacketSocket {
         bound.map_err(|source| ListenError::new(RpcAddr::Tcp(address.clone()), source))
     }
 
-    /// Asks for a buffer for received packets. The system may grant less, and then drops more packets in a burst.
-    pub(crate) fn ask_for_buffer(&self, bytes: usize) {
+    /// Requests a receive buffer size. The kernel may grant less, in which case bursts cause more packet loss.
+    pub(crate) fn request_recv_buffer(&self, bytes: usize) {
         let _ = socket2::SockRef::from(&self.socket).set_recv_buffer_size(bytes);
     }
 
@@ -189,7 +189,7 @@ impl PacketSocket {
         registry.register(&mut self.socket, token, Interest::READABLE)
     }
 
-    /// Handles an event of the poll. Sends waiting packets, as far as the system accepts them.
+    /// Handles a readiness event, flushing queued packets if the socket is writable.
     pub(crate) fn note_ready(&mut self, registry: &Registry, event: &Event) {
         self.ready |= event.is_readable() || event.is_error();
         if event.is_writable() && !self.unsent.is_empty() {
@@ -197,21 +197,20 @@ impl PacketSocket {
         }
     }
 
-    /// Whether packets may wait to be received.
+    /// Whether the socket may be readable.
     pub(crate) const fn has_packets(&self) -> bool {
         self.ready
     }
 
-    /// Whether packets from this address come from this machine. Of the machine's own addresses only the one is known that the
-    /// socket is bound to.
+    /// Whether `from` is known to be local. Only loopback addresses and the socket's bound address are recognized.
     #[cfg(feature = "dns")]
     pub(crate) fn is_own(&self, from: IpAddr) -> bool {
         from.is_loopback() || from == self.local
     }
 
-    /// The next packet: its length in `buffer`, and its sender.
+    /// Receives the next packet into `buffer`, and returns its length and source address.
     pub(crate) fn receive(&mut self, buffer: &mut [u8]) -> Option<(usize, SocketAddr)> {
-        // Errors here belong to packets that were sent before. Each is reported once.
+        // Receive errors refer to previously sent packets, and each is reported only once, so skip past them.
         const ERRORS_MAX: usize = 64;
         for _ in 0..ERRORS_MAX {
             if !self.ready {
@@ -229,14 +228,14 @@ impl PacketSocket {
         None
     }
 
-    /// Sends a packet, now or when the system accepts it.
+    /// Sends a packet, or queues it if the socket would block.
     pub(crate) fn send(
         &mut self,
         registry: &Registry,
         to: SocketAddr,
         packet: &[u8],
     ) -> io::Result<()> {
-        // An IPv6 socket needs mapped IPv4 addresses.
+        // An IPv6 socket requires IPv4 destinations in mapped form.
         let to = if self.local.is_ipv6() {
             bind::mapped(to)
         } else {
@@ -267,11 +266,11 @@ impl PacketSocket {
         while let Some((to, packet)) = self.unsent.front() {
             match self.socket.send_to(packet, *to) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
-                // If sending fails, the packet is lost, as it might be on the network.
+                // A failed send is treated as ordinary packet loss.
                 Ok(_) | Err(_) => drop(self.unsent.pop_front()),
             }
         }
-        // If this fails, the loop only wakes up more often.
+        // A failure here only causes spurious wakeups.
         let _ = registry.reregister(&mut self.socket, self.token, Interest::READABLE);
     }
 }
@@ -284,7 +283,7 @@ mod tests {
 
     use super::*;
 
-    /// Waits for one event of the poll, and passes it to the socket.
+    /// Waits for one readiness event and passes it to the socket.
     fn turn(poll: &mut Poll, socket: &mut PacketSocket, timeout: Duration) -> bool {
         let mut events = Events::with_capacity(1);
         poll.poll(&mut events, Some(timeout)).unwrap();
@@ -294,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn packets_that_the_system_does_not_take_are_sent_in_order_when_there_is_room() {
+    fn queued_packets_are_sent_in_order_once_writable() {
         let receiver = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         receiver
             .set_read_timeout(Some(Duration::from_secs(10)))
@@ -304,7 +303,7 @@ mod tests {
         let mut socket = PacketSocket::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         socket.register(poll.registry(), Token(7)).unwrap();
 
-        // The loopback interface always has room, so the first packet is put where a full buffer would put it.
+        // Loopback sends never block, so queue the first packet directly to simulate a full send buffer.
         socket.send_later(poll.registry(), to, &[0]).unwrap();
         for number in 1..10 {
             socket.send(poll.registry(), to, &[number]).unwrap();
@@ -318,13 +317,13 @@ mod tests {
             assert_eq!(receiver.recv(&mut buffer).unwrap(), 1);
             assert_eq!(buffer[0], number);
         }
-        // Packets that have left do not wake the loop.
+        // Transmitted packets do not wake the event loop.
         let wait = Duration::from_millis(20);
         assert!(!turn(&mut poll, &mut socket, wait));
     }
 
     #[test]
-    fn only_so_many_packets_wait() {
+    fn packet_send_queue_is_bounded() {
         let poll = Poll::new().unwrap();
         let mut socket = PacketSocket::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         socket.register(poll.registry(), Token(7)).unwrap();

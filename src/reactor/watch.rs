@@ -1,4 +1,4 @@
-//! Watches this machine's addresses.
+//! Detects changes to the host's IP addresses.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -11,11 +11,11 @@ use rustix::net::{
     socket_with,
 };
 
-/// Linux's groups for messages about IPv4 and IPv6 addresses (`RTMGRP_IPV4_IFADDR`, `RTMGRP_IPV6_IFADDR`).
+/// Netlink multicast groups for IPv4 and IPv6 address changes (`RTMGRP_IPV4_IFADDR`, `RTMGRP_IPV6_IFADDR`).
 const ADDRESS_GROUPS: u32 = 0x10 | 0x100;
 
-/// A socket on which the kernel tells that addresses were added or removed. What has changed is not read: the owner looks
-/// again.
+/// A netlink socket that becomes readable when an address is added or removed. The messages are not parsed: the owner queries
+/// the addresses again instead.
 #[derive(Debug)]
 pub(crate) struct AddressWatch(OwnedFd);
 
@@ -32,11 +32,11 @@ impl AddressWatch {
         Ok(Self(socket))
     }
 
-    /// Drops the messages. The system's buffer for them is small.
+    /// Discards all pending messages. The loop is short because the socket's receive buffer is small.
     pub(crate) fn clear(&self, scratch: &mut [u8]) {
         while matches!(
             recv(&self.0, &mut *scratch, RecvFlags::empty()),
-            // Some messages did not fit into the buffer.
+            // `NOBUFS` means that some messages overflowed the receive buffer.
             Ok(_) | Err(Errno::NOBUFS | Errno::INTR)
         ) {}
     }

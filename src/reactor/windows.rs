@@ -1,7 +1,7 @@
-//! What Windows has in place of signals: Ctrl-C, and the end of the console or session.
+//! Signal emulation on Windows, covering Ctrl-C and the end of the console or session.
 //!
-//! The system tells it on a thread of its own. A packet from there to each of the program's loops wakes them, as a byte in a pipe
-//! does on Unix.
+//! Windows delivers these events on a dedicated thread. That thread wakes each event loop with a loopback datagram, like the
+//! self-pipe trick on Unix.
 
 use std::io;
 use std::sync::{Mutex, PoisonError};
@@ -11,10 +11,10 @@ use mio::net::UdpSocket;
 use mio::{Interest, Registry, Token};
 use signal_hook::consts::SIGINT;
 
-/// Where Ctrl-C is told. The handler is set with the first of them.
+/// Sockets to notify on Ctrl-C, one per event loop. The handler is installed when the first socket is added.
 static LOOPS: Mutex<Vec<std::net::UdpSocket>> = Mutex::new(Vec::new());
 
-/// Reports Ctrl-C as `SIGINT`. The system has no other signals from outside.
+/// Reports Ctrl-C as `SIGINT`. Windows has no other external signals.
 #[derive(Debug)]
 pub(crate) struct Signals(UdpSocket);
 
@@ -22,7 +22,7 @@ impl Signals {
     pub(crate) fn new(signals: &[i32]) -> io::Result<Self> {
         let receiver = std::net::UdpSocket::bind("127.0.0.1:0")?;
         let sender = std::net::UdpSocket::bind("127.0.0.1:0")?;
-        // Packets of others are dropped.
+        // Connecting filters out packets from other senders.
         receiver.connect(sender.local_addr()?)?;
         sender.connect(receiver.local_addr()?)?;
         receiver.set_nonblocking(true)?;
@@ -36,16 +36,16 @@ impl Signals {
         Ok(Self(UdpSocket::from_std(receiver)))
     }
 
-    /// The signals that have arrived since the last call.
+    /// Returns the signals received since the last call.
     pub(crate) fn pending(&mut self) -> impl Iterator<Item = i32> {
         std::iter::from_fn(|| self.0.recv(&mut [0]).ok().map(|_| SIGINT))
     }
 }
 
-/// Runs on a thread that waits for Ctrl-C.
+/// Notifies all event loops. Runs on the Ctrl-C handler thread.
 fn tell() {
     for socket in &*LOOPS.lock().unwrap_or_else(PoisonError::into_inner) {
-        // This fails for a loop that has ended.
+        // This fails harmlessly if the event loop has shut down.
         let _ = socket.send(&[0]);
     }
 }

@@ -1,7 +1,7 @@
-//! The commands and their responses.
+//! Execution of RPC commands and encoding of their responses.
 //!
-//! Error texts and the order of checks are Serf's (`cmd/serf/command/agent/ipc.go`), because clients match on
-//! them. For commands whose response has a body, an error response has one too, because clients wait for it.
+//! Error messages and the order of checks match Serf's (`cmd/serf/command/agent/ipc.go`), because clients depend on them. If a
+//! command's response has a body, its error response has one too, because clients wait for the body.
 
 use std::fmt;
 use std::time::Duration;
@@ -29,13 +29,13 @@ use crate::wire::rpc::{
 
 const AUTH_INVALID: &str = "Invalid authentication token";
 const OUTCOMES_NEED_EXTENDED: &str = "Outcomes requires Extended: true in the handshake";
-/// Usual size of the response to `stats`, in bytes.
+/// Typical size of a `stats` response, in bytes.
 const STATS_BYTES: usize = 4096;
 /// The MessagePack marker of a string of up to 31 bytes, whose low bits hold the length.
 const FIXSTR: u8 = 0xa0;
 
 impl Rpc {
-    /// Handles the header of a request, and carries out requests without a body.
+    /// Handles a request header, and executes the request if the command takes no body.
     pub(super) fn handle_header<C: Cluster>(
         &mut self,
         sessions: &mut Sessions,
@@ -77,20 +77,20 @@ impl Rpc {
         if command.request_has_body() {
             return;
         }
-        if command == Command::Members && Self::send_whole(sessions, cluster, asker, &[]) {
+        if command == Command::Members && Self::send_cached_list(sessions, cluster, asker, &[]) {
             return;
         }
-        if self.must_wait_with(sessions, cluster, id, command, &[]) {
+        if self.must_defer_request(sessions, cluster, id, command, &[]) {
             if let Some(session) = sessions.connections.get_mut(id) {
                 session.expect = Expect::Body { command, seq };
             }
             return;
         }
-        // Without a body there is nothing to decode.
+        // This cannot fail, because there is no body to decode.
         let _ = self.carry_out(sessions, cluster, asker, command, &[]);
     }
 
-    /// Carries out a request with this body, unless it has to wait for its turn.
+    /// Decodes and executes a request, unless it is deferred to the slow queue.
     pub(super) fn carry_out<C: Cluster>(
         &mut self,
         sessions: &mut Sessions,
@@ -143,10 +143,10 @@ impl Rpc {
                     Self::answer(sessions, asker, Err(OUTCOMES_NEED_EXTENDED));
                     return Ok(Progress::Done);
                 }
-                // A long one has waited before it was decoded.
+                // A large request has already been through the slow queue before being decoded.
                 if (request.outcomes || !request.filter_tags.is_empty())
                     && !is_long(body)
-                    && sessions.lets_quick_ones_pass(asker.session)
+                    && sessions.defer_to_slow_queue(asker.session)
                 {
                     return Ok(Progress::Waits);
                 }
@@ -191,7 +191,7 @@ impl Rpc {
         sessions.connections.finish(asker.session);
     }
 
-    /// Responds with an error or with success.
+    /// Sends a success or error response without a body.
     fn answer<E: fmt::Display>(sessions: &mut Sessions, asker: RequestId, result: Result<(), E>) {
         match result {
             Ok(()) => sessions.connections.respond(asker, |_| {}),
@@ -216,7 +216,7 @@ impl Rpc {
         }
     }
 
-    /// Allows all commands, unless there are too many clients. Repeating it is harmless.
+    /// Grants access to all commands, unless the client limit has been reached. This is idempotent.
     fn grant(sessions: &mut Sessions, asker: RequestId) {
         match sessions.connections.grant(asker.session) {
             Ok(()) => Self::answer::<&str>(sessions, asker, Ok(())),
@@ -224,8 +224,8 @@ impl Rpc {
         }
     }
 
-    /// Responds with a list of members that was made before, if it has a single part. Returns whether there was one.
-    pub(super) fn send_whole<C: Cluster>(
+    /// Responds from the member list cache if it holds a single-part response. Returns whether it did.
+    pub(super) fn send_cached_list<C: Cluster>(
         sessions: &mut Sessions,
         cluster: &C,
         asker: RequestId,
@@ -242,7 +242,7 @@ impl Rpc {
 
     fn show_stats<C: Cluster>(&mut self, sessions: &mut Sessions, cluster: &C, asker: RequestId) {
         let now = sessions.now();
-        // All requests within one turn get the same response.
+        // Consecutive `stats` requests within one event loop iteration share a response.
         let known = self.stats.take().filter(|(moment, _)| *moment == now);
         let (_, body) = known.unwrap_or_else(|| (now, encode_stats(sessions, cluster)));
         sessions
@@ -253,7 +253,7 @@ impl Rpc {
 
     fn stream(&mut self, sessions: &mut Sessions, asker: RequestId, request: &StreamRequest<'_>) {
         let filters = &*request.r#type;
-        // Checked first, so that a list of any length is cheap to refuse.
+        // Check the count before parsing, so that an arbitrarily long list is cheap to reject.
         let limit = sessions.config.filters_max;
         if filters.split(',').nth(limit).is_some() {
             return Self::answer(sessions, asker, Err(StreamError::TooManyFilters { limit }));
@@ -283,14 +283,14 @@ impl Rpc {
     }
 }
 
-/// Encodes the body of the response to `stats`.
+/// Encodes the body of a `stats` response.
 fn encode_stats<C: Cluster>(sessions: &Sessions, cluster: &C) -> Vec<u8> {
     let mut out = Vec::with_capacity(STATS_BYTES);
-    // Writing to a vector cannot fail, here and below.
+    // Here and below, writing to a `Vec` cannot fail.
     let _ = rmp::encode::write_map_len(&mut out, SECTIONS.len() as u32);
     for name in SECTIONS {
         push_str(&mut out, name);
-        // The number of entries is only known afterwards. Most sections need a header of one byte.
+        // The entry count is not known yet. Reserve a one-byte header, which is enough for most sections.
         let (header_at, mut count) = (out.len(), 0);
         out.push(0);
         sessions.show_section(cluster, name, &mut |key, value| {
@@ -317,7 +317,8 @@ fn encode_stats<C: Cluster>(sessions: &Sessions, cluster: &C) -> Vec<u8> {
     out
 }
 
-/// Appends a MessagePack string. `stats` has some 300 short strings, for which rmp's generic writer takes several times as long.
+/// Appends a MessagePack string. `stats` contains about 300 short strings, for which rmp's generic writer is several times
+/// slower.
 fn push_str(out: &mut Vec<u8>, text: &str) {
     if text.len() < 32 {
         out.push(FIXSTR | text.len() as u8);
@@ -327,7 +328,7 @@ fn push_str(out: &mut Vec<u8>, text: &str) {
     }
 }
 
-/// Applies the changes of a request to this node's tags. A tag that is both set and deleted is set.
+/// Returns the local node's tags with the requested changes applied. A tag that is both set and deleted ends up set.
 fn changed_tags<C: Cluster>(cluster: &C, request: &TagsRequest<'_>) -> model::Tags {
     let deleted = request.delete_tags.iter().map(|tag| &**tag);
     let set = request.tags.iter();
@@ -350,7 +351,7 @@ fn to_query(request: QueryRequest<'_>) -> model::QueryRequest {
         relay_factor: request.relay_factor,
         timeout: match request.timeout {
             0 => None,
-            // A negative timeout: the query expires before it starts.
+            // With a negative timeout, the query expires immediately.
             nanos => Some(Duration::from_nanos(
                 u64::try_from(nanos).unwrap_or_default(),
             )),
@@ -359,7 +360,7 @@ fn to_query(request: QueryRequest<'_>) -> model::QueryRequest {
 }
 
 impl Rpc {
-    /// Responds to an operation that has ended.
+    /// Sends the response for a completed operation.
     pub(super) fn end_operation(
         sessions: &mut Sessions,
         asker: RequestId,

@@ -1,4 +1,4 @@
-//! The responses to `members` and `members-filtered`, in parts.
+//! Streaming responses to `members` and `members-filtered`.
 
 use super::Rpc;
 use crate::cluster::Cluster;
@@ -9,11 +9,11 @@ use crate::sessions::{Connections, RequestId, Sessions};
 use crate::wire::encode::{push_error_header, push_header, push_member};
 use crate::wire::rpc::MembersFilteredRequest;
 
-/// `{"Members": []}`, the body of a refused `members-filtered`.
+/// `{"Members": []}`, the response body for a rejected `members-filtered` request.
 const NO_MEMBERS: &[u8] = b"\x81\xa7Members\x90";
 
 impl Rpc {
-    /// Lists all members, or those that a request asks for, which came as `asked`.
+    /// Lists all members, or the members that match `request`. `asked` is the encoded request, which serves as the cache key.
     pub(super) fn list_members<C: Cluster>(
         sessions: &mut Sessions,
         cluster: &C,
@@ -30,7 +30,7 @@ impl Rpc {
         }
     }
 
-    /// Sends a client more of its list.
+    /// Sends as many parts of a client's list as are currently available.
     pub(crate) fn send_list(sessions: &mut Sessions, cluster: &dyn Cluster, asker: RequestId) {
         while let Some(part) = sessions.next_part(cluster, asker.session, write) {
             let connections = &mut sessions.connections;
@@ -47,11 +47,11 @@ impl Rpc {
     }
 }
 
-/// Writes a part of a response's body.
+/// Encodes one part of the response body.
 pub(crate) fn write(members: &[Member], from: usize, out: &mut Vec<u8>) -> usize {
     if from == 0 {
         out.extend_from_slice(b"\x81\xa7Members");
-        // Writing to a vector cannot fail.
+        // Writing to a `Vec` cannot fail.
         let _ = rmp::encode::write_array_len(out, members.len() as u32);
     }
     write_members(members, from, out, |_, member, out| {

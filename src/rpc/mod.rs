@@ -1,25 +1,26 @@
-//! Serf's RPC protocol for clients, without sockets and without the cluster.
+//! A sans-I/O server for Serf's RPC protocol.
 //!
-//! A request is a MsgPack map (the header), for most commands followed by a second one (the body). Responses have the
-//! same form. There are no length prefixes, so `util::msgpack::frame` finds where an object ends. `wire::rpc`
-//! contains the types of both directions, which `client` uses too.
+//! A request consists of a MessagePack map (the header), followed for most commands by a second map (the body). Responses have
+//! the same structure. There are no length prefixes, so `util::msgpack::frame` finds the end of each object. The message types
+//! for both directions are in `wire::rpc`, shared with `client`.
 //!
-//! [`Sessions`] has the clients, with the bytes to send. [`Rpc`] has their streams, their monitors, and the pace at which they get
-//! answers to queries. [`Node`](crate::node::Node) lends both for each request, and passes on what the cluster says.
+//! [`Sessions`] owns the clients and their output buffers. [`Rpc`] holds the protocol-specific state for event streams, monitors
+//! and the pacing of query responses. [`Node`](crate::node::Node) ties the two together for each request and forwards the
+//! cluster's outputs.
 //!
 //! ```text
-//! requests  commands  members   reads requests, and carries them out
-//! streams  monitors             events and log lines for those that subscribed
-//! pacing                        spreads what queries bring
+//! requests  commands  members   parse and execute requests
+//! streams  monitors             deliver events and log lines to subscribers
+//! pacing                        rate-limits query responses
 //! ```
 //!
 //! Invariants:
-//! - A client's requests are answered in the order sent, each once. While one takes time, the later ones wait.
-//! - All state of a client (streams, monitor, queries, timers) is removed when it disconnects.
-//! - Responses are never dropped. Records are dropped beyond [`Config::outbox_bytes_max`] per client and
-//!   [`Config::memory_bytes_max`] in total; this is counted and logged.
+//! - Each request gets exactly one response, in request order. A pending request blocks the client's later requests.
+//! - All of a client's state (streams, monitor, queries, timers) is removed when it disconnects.
+//! - Responses are never dropped. Records are dropped beyond [`Config::outbox_bytes_max`] per client or
+//!   [`Config::memory_bytes_max`] in total, and such drops are counted and logged.
 //!
-//! Source of the protocol facts: hashicorp/serf, `cmd/serf/command/agent/ipc.go`, and the bytes of a running agent.
+//! Protocol sources: `cmd/serf/command/agent/ipc.go` in hashicorp/serf, and traffic captured from a running agent.
 
 mod commands;
 pub(crate) mod members;
@@ -29,8 +30,8 @@ mod requests;
 mod streams;
 
 pub use crate::sessions::{
-    Config, Connections, FAILED_AUTHS_MAX, Flushed, Gathered, OUTBOX_HIGH_WATER_BYTES, Overflow,
-    OwnerStats, Peer, ProcessFigures, Service, SessionId, Sessions,
+    Config, Connections, FAILED_AUTHS_MAX, Flushed, GatherBuffer, OUTBOX_HIGH_WATER_BYTES,
+    Overflow, OwnerStats, Peer, ProcessFigures, Service, SessionId, Sessions,
 };
 
 use std::collections::BTreeMap;
@@ -45,23 +46,23 @@ use crate::sessions::{Body, RequestId};
 use crate::util::log_ring::LogRing;
 use crate::wire::rpc::{Bytes, OutcomeInfo, QueryRecord, Text};
 
-/// The protocol's own state of its clients.
+/// RPC-specific client state.
 pub struct Rpc {
     monitors: Monitors,
     pacing: Pacing,
     burst: Burst,
     /// Number of dropped events that streams of extended clients have not been told about yet.
     unreported: BTreeMap<RequestId, u64>,
-    /// Bytes of records that were queued in this turn.
+    /// Bytes of records queued during this event loop iteration.
     fanned_out: usize,
-    /// A buffer for encoding a record.
+    /// Scratch buffer for encoding records.
     body: Vec<u8>,
-    /// The last response to `stats` and its time. It is discarded at the next request of another kind.
+    /// The cached `stats` response and its timestamp. Any other command invalidates the cache.
     stats: Option<(Instant, Vec<u8>)>,
 }
 
 impl Rpc {
-    /// No clients yet. Monitors show the lines of `log`.
+    /// Creates the initial state. Monitors stream lines from `log`.
     pub(crate) fn new(log: Arc<LogRing>) -> Self {
         Self {
             monitors: Monitors::new(log),
@@ -74,29 +75,29 @@ impl Rpc {
         }
     }
 
-    /// Resets the limits of a turn. Call it before and after the part of a turn in which requests continue that had to wait.
+    /// Resets the fan-out quota. Call this before and after the phase of an event loop iteration that resumes deferred requests.
     pub(crate) const fn begin_turn(&mut self) {
         self.fanned_out = 0;
     }
 
-    /// Returns the next client whose requests continue in this turn.
+    /// Returns the next client to resume in this event loop iteration.
     pub(crate) fn poll_ready(&mut self, sessions: &mut Sessions) -> Option<SessionId> {
-        // The next client in the queue is the first one in the next turn.
-        if self.has_fanned_out() {
+        // The client at the head of the queue goes first in the next iteration.
+        if self.fan_out_quota_reached() {
             return None;
         }
         sessions.connections.next_ready()
     }
 
-    /// Keeps to the limit of memory after a request of any protocol, and shows its log lines: otherwise the ring might overwrite
-    /// some.
+    /// Runs after each request of any protocol. Enforces the memory budget, and forwards log lines before the ring can overwrite
+    /// them.
     #[inline]
     pub(crate) fn follow_up(&mut self, sessions: &mut Sessions) {
-        self.keep_to_memory(sessions);
+        self.enforce_memory_budget(sessions);
         self.show_log(sessions, LINES_WAITING_MAX);
     }
 
-    /// Sends a client what it waits for: the end of its operation, or news of its query.
+    /// Forwards an operation's result or a query update to the client that is waiting for it.
     pub(crate) fn handle_reply(
         &mut self,
         sessions: &mut Sessions,

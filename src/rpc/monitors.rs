@@ -1,4 +1,4 @@
-//! Monitors: clients that follow the log of this node.
+//! The `monitor` command, which streams this node's log to clients.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -9,11 +9,11 @@ use crate::sessions::{RequestId, SessionId, Sessions};
 use crate::util::log_ring::{Level, Line, LogRing};
 use crate::wire::rpc::{LogRecord, Text, push};
 
-/// Most new lines in the ring before monitors get them. The ring holds more than this.
+/// Number of pending log lines that triggers an early flush to monitors. Must be below the ring's capacity.
 pub(super) const LINES_WAITING_MAX: u64 = 256;
 
 impl Rpc {
-    /// Notes for the figures whether a client has a monitor.
+    /// Records whether a client has a monitor, for statistics.
     pub(super) fn note_monitor(
         &mut self,
         sessions: &mut Sessions,
@@ -30,7 +30,7 @@ impl Rpc {
         sessions.connections.counters.monitors = self.monitors.len() as u64;
     }
 
-    /// Whether there are log lines that were not sent to monitors yet.
+    /// Whether any log lines have yet to be sent to monitors.
     pub fn has_log(&self) -> bool {
         self.monitors.new_lines() > 0
     }
@@ -41,7 +41,7 @@ impl Rpc {
         self.show_log(sessions, 1);
     }
 
-    /// Sends log lines to monitors if there are at least this many new ones.
+    /// Sends pending log lines to monitors if there are at least `least` of them.
     pub(super) fn show_log(&mut self, sessions: &mut Sessions, least: u64) {
         if self.monitors.new_lines() >= least {
             let lines = self.monitors.log.since(self.monitors.next);
@@ -49,7 +49,7 @@ impl Rpc {
         }
     }
 
-    /// Adds a monitor, and sends it the log so far.
+    /// Adds a monitor and replays the buffered log to it.
     pub(super) fn open_monitor(
         &mut self,
         sessions: &mut Sessions,
@@ -57,7 +57,7 @@ impl Rpc {
         level: Level,
     ) {
         let mut lines = self.monitors.log.since(0);
-        // The others get the rest too.
+        // Replay only the lines that existing monitors have seen. The remaining lines go to all monitors below.
         lines.retain(|line| line.number < self.monitors.next);
         self.monitors.add(subscriber, level);
         self.note_monitor(sessions, subscriber.session, true);
@@ -70,10 +70,10 @@ impl Rpc {
         self.show_log(sessions, 1);
     }
 
-    /// Sends lines to the monitors that want them. Those that the same monitors want are queued together.
+    /// Sends lines to the matching monitors, batching consecutive lines that have the same audience.
     fn show_lines(&mut self, sessions: &mut Sessions, lines: &[Line]) {
         // Earlier events must be sent first.
-        self.hand_out(sessions, None);
+        self.flush_burst(sessions, None);
         let (mut audience, mut receivers) = (None, Vec::new());
         for line in lines {
             self.monitors.next = line.number + 1;
@@ -97,10 +97,10 @@ impl Rpc {
 /// Clients that receive the log.
 pub(super) struct Monitors {
     log: Arc<LogRing>,
-    /// By the numbers with which lines name clients.
+    /// `Seq` and level of each monitor, keyed by the client number that log lines use.
     clients: HashMap<u64, (u64, Level)>,
     by_level: BTreeMap<Level, BTreeSet<RequestId>>,
-    /// Number of the next line that they are sent.
+    /// Sequence number of the next line to send.
     next: u64,
 }
 
@@ -124,7 +124,7 @@ impl Monitors {
         monitor.map(|(seq, _)| *seq)
     }
 
-    /// Adds the monitor of a client that has none.
+    /// Adds a monitor. The client must not already have one.
     fn add(&mut self, subscriber: RequestId, level: Level) {
         let monitor = (subscriber.seq, level);
         self.clients.insert(subscriber.session.number(), monitor);
@@ -144,7 +144,7 @@ impl Monitors {
             }
         }
         if self.clients.is_empty() {
-            // Releases memory after many monitors.
+            // Release the capacity left over from a large number of monitors.
             self.clients = HashMap::new();
         }
     }
@@ -154,7 +154,7 @@ impl Monitors {
         self.log.follow(highest.copied());
     }
 
-    /// Number of lines that were not sent to monitors yet.
+    /// Number of lines that have yet to be sent to monitors.
     fn new_lines(&self) -> u64 {
         if self.clients.is_empty() {
             0
@@ -163,7 +163,8 @@ impl Monitors {
         }
     }
 
-    /// What decides about the monitors that want a line: the lowest level of them, and the one that the line is about.
+    /// Returns a key that determines a line's receivers: the least verbose monitor level that includes the line, and the
+    /// monitoring client that the line is about.
     fn audience(&self, line: &Line) -> (Option<Level>, Option<u64>) {
         let levels = self.by_level.range(line.level..).next();
         let about = line
@@ -172,11 +173,11 @@ impl Monitors {
         (levels.map(|(level, _)| *level), about)
     }
 
-    /// The monitors that want a line.
+    /// Returns the monitors that should receive a line.
     fn receivers(&self, line: &Line) -> Vec<RequestId> {
         let monitors = self.by_level.range(line.level..);
         let monitors = monitors.flat_map(|(_, monitors)| monitors).copied();
-        // Sending a line to a client may log a line about that client, which would go on forever.
+        // Avoid a feedback loop: sending a line to a client may log another line about that client.
         let monitors = monitors.filter(|monitor| line.about != Some(monitor.session.number()));
         monitors.collect()
     }

@@ -1,11 +1,11 @@
-//! Paces what clients get of their queries: acknowledgements, answers and the end.
+//! Paces the delivery of query acks, responses and the final `done` record to clients.
 //!
-//! Serf's client library keeps up to 128 acknowledgements and as many answers until its program takes them, and drops
-//! the others (`client/rpc_client.go`, `queryHandler`). Once it has got the end, its command line may leave out what is
-//! still there. A cluster within one process answers for all its members at once. So a client gets at most [`BURST`]
-//! records of a query at once, further ones after a [`PAUSE`] each time, and the end in a burst of its own.
+//! Serf's client library buffers up to 128 acks and 128 responses for the application and drops the rest
+//! (`client/rpc_client.go`, `queryHandler`). Serf's CLI may also discard buffered records once it receives `done`. An in-process
+//! cluster responds for all of its members at the same instant, which would overrun those buffers. Each query's records are
+//! therefore sent in bursts of at most [`BURST`], separated by a [`PAUSE`], and `done` is sent in a burst of its own.
 //!
-//! Clients that say that they are [extended](crate::wire::rpc::HandshakeRequest) need no pauses.
+//! Clients that negotiate [extensions](crate::wire::rpc::HandshakeRequest) are not paced.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -14,43 +14,44 @@ use super::Rpc;
 use crate::sessions::{RequestId, SessionId, Sessions};
 use crate::wire::rpc::{QueryRecord, push};
 
-/// Most records of a query in a burst: a quarter of what Serf's library keeps, in case a busy machine delays its program.
+/// Maximum records per burst. This is a quarter of the buffer in Serf's library, in case the application is delayed on a busy
+/// host.
 const BURST: usize = 32;
-/// Time between the bursts of a query. Serf's command line prints one in a fortieth of it, but may have to wait for a processor that
-/// long several times in a row. Serf's own clusters take seconds to end a query.
+/// Interval between the bursts of a query. Serf's CLI prints a burst in a fortieth of this time, but can be descheduled for this
+/// long several times in a row. The delay is small compared with the seconds that a Serf cluster takes to complete a query.
 const PAUSE: Duration = Duration::from_millis(40);
-/// If a pause ends late, the machine is busy, and its other programs are late too. So the next pause is longer by this many times
-/// the delay, of which at most a [`PAUSE`] counts.
+/// A late timer indicates a busy host, on which the client is probably delayed too. The next pause is extended by this multiple
+/// of the lateness, with the lateness capped at one [`PAUSE`].
 const DELAY_MULT: u32 = 4;
-/// Longest end of a query, in bytes.
+/// Maximum size of a `done` record, in bytes.
 const END_BYTES_MAX: usize = 128;
 
-/// A record that waits.
+/// A record held back for a later burst.
 #[derive(Debug)]
-struct Waiting {
+struct HeldRecord {
     body: Box<[u8]>,
     is_end: bool,
 }
 
-impl Waiting {
+impl HeldRecord {
     fn size(&self) -> usize {
         size_of::<Self>() + self.body.len()
     }
 }
 
-/// The records of a query.
+/// Pacing state for one query.
 #[derive(Debug, Default)]
 struct Pace {
     /// Number of records sent since the last pause.
     sent: usize,
-    waiting: VecDeque<Waiting>,
-    /// Size of those that wait, in bytes.
+    waiting: VecDeque<HeldRecord>,
+    /// Total size of the held-back records, in bytes.
     bytes: usize,
 }
 
 impl Pace {
-    /// Takes the place of a record in the current burst, if there is one. Those that wait have to be sent before.
-    fn take_place(&mut self, is_end: bool) -> bool {
+    /// Claims a slot in the current burst, if one is free. The caller must send held-back records first.
+    fn claim_burst_slot(&mut self, is_end: bool) -> bool {
         let most = if is_end { 1 } else { BURST };
         let has_place = self.sent < most;
         self.sent += usize::from(has_place);
@@ -58,11 +59,11 @@ impl Pace {
     }
 }
 
-/// The queries whose clients were sent something a moment ago, or wait for more.
+/// Pacing state for the queries that recently sent a burst or have held-back records.
 #[derive(Debug, Default)]
 pub(super) struct Pacing {
     queries: BTreeMap<RequestId, Pace>,
-    /// The end of each query's pause.
+    /// When each query's pause ends.
     pauses: BTreeSet<(Instant, RequestId)>,
 }
 
@@ -73,35 +74,35 @@ impl Pacing {
             self.pauses.insert((now + PAUSE, to));
             Pace::default()
         });
-        pace.waiting.is_empty() && pace.take_place(is_end)
+        pace.waiting.is_empty() && pace.claim_burst_slot(is_end)
     }
 
-    /// Keeps a record that can't be sent now.
-    fn keep(&mut self, to: RequestId, record: Waiting) {
+    /// Holds back a record for a later burst.
+    fn keep(&mut self, to: RequestId, record: HeldRecord) {
         if let Some(pace) = self.queries.get_mut(&to) {
             pace.bytes += record.size();
             pace.waiting.push_back(record);
         }
     }
 
-    /// Size of the records that wait for a client, in bytes.
+    /// Total size of a query's held-back records, in bytes.
     fn bytes(&self, to: RequestId) -> usize {
         self.queries.get(&to).map_or(0, |pace| pace.bytes)
     }
 
-    /// Returns the next query whose pause is over, with its next burst.
-    fn next_burst(&mut self, now: Instant) -> Option<(RequestId, Vec<Waiting>)> {
+    /// Returns the next query whose pause has ended, along with its next burst.
+    fn next_burst(&mut self, now: Instant) -> Option<(RequestId, Vec<HeldRecord>)> {
         let (until, to) = *self.pauses.first().filter(|(until, _)| *until <= now)?;
         self.pauses.pop_first();
         let mut burst = Vec::new();
         if let Some(pace) = self.queries.get_mut(&to) {
             pace.sent = 0;
             while let Some(is_end) = pace.waiting.front().map(|next| next.is_end)
-                && pace.take_place(is_end)
+                && pace.claim_burst_slot(is_end)
             {
                 burst.extend(pace.waiting.pop_front());
             }
-            let sizes = burst.iter().map(Waiting::size);
+            let sizes = burst.iter().map(HeldRecord::size);
             pace.bytes -= sizes.sum::<usize>();
             if burst.is_empty() {
                 self.queries.remove(&to);
@@ -113,7 +114,7 @@ impl Pacing {
         Some((to, burst))
     }
 
-    /// Removes the queries of a client. Returns the size of their records, in bytes.
+    /// Removes a client's queries. Returns the total size of their held-back records, in bytes.
     fn remove_client(&mut self, session: SessionId) -> usize {
         let of = |seq| RequestId { session, seq };
         let range = of(0)..=of(u64::MAX);
@@ -127,7 +128,7 @@ impl Pacing {
 }
 
 impl Rpc {
-    /// Sends a client a record of its query, or keeps it for a later burst.
+    /// Sends a query record to a client, or holds it back for a later burst.
     pub(super) fn answer_query(
         &mut self,
         sessions: &mut Sessions,
@@ -144,7 +145,7 @@ impl Rpc {
         let mut body = Vec::new();
         push(&mut body, record);
         let body = body.into_boxed_slice();
-        let record = Waiting { body, is_end };
+        let record = HeldRecord { body, is_end };
         let (size, kept) = (record.size(), self.pacing.bytes(to));
         if is_end || sessions.connections.has_room(to.session, kept, size) {
             sessions.connections.count_gathered(0, size);
@@ -154,7 +155,7 @@ impl Rpc {
         }
     }
 
-    /// Sends the next bursts of the queries whose pauses are over. The remaining ones stay due.
+    /// Sends the next burst of each query whose pause has ended. Queries left over when the time slice ends remain due.
     pub(crate) fn handle_timeout(&mut self, sessions: &mut Sessions, now: Instant) {
         let mut share = sessions.clients_share();
         while let Some((to, burst)) = self.pacing.next_burst(now) {
@@ -181,7 +182,7 @@ impl Rpc {
         let session = sessions.connections.get(to.session);
         let length = session.map_or(0, |session| session.outbox.len());
         if is_end && length + END_BYTES_MAX > sessions.config.outbox_bytes_max {
-            // The client has missed answers, but must not wait for ever. Responses are never dropped.
+            // The client has lost records but must not wait forever, so send `done` as a response, which is never dropped.
             sessions.connections.respond(to, body);
         } else {
             self.publish(sessions, &[to], body);
@@ -193,8 +194,8 @@ impl Rpc {
         self.pacing.poll_timeout()
     }
 
-    /// Drops what waits for a client that is gone.
-    pub(super) fn forget_answers(&mut self, sessions: &mut Sessions, client: SessionId) {
+    /// Drops the held-back records of a disconnected client.
+    pub(super) fn drop_paced_records(&mut self, sessions: &mut Sessions, client: SessionId) {
         let bytes = self.pacing.remove_client(client);
         sessions.connections.count_gathered(bytes, 0);
     }
@@ -204,11 +205,11 @@ impl Rpc {
 mod tests {
     use super::*;
 
-    /// What Serf's library keeps for its program.
+    /// Buffer size of Serf's client library.
     const KEPT: usize = 128;
 
     #[test]
-    fn bursts_leave_room_and_the_end_comes_alone() {
+    fn bursts_fit_client_buffer_and_done_is_sent_alone() {
         const ANSWERS: usize = 999;
         let mut now = Instant::now();
         let [to, other] = [1, 2].map(|seq| RequestId {
@@ -223,10 +224,10 @@ mod tests {
                 sent += 1;
             } else {
                 let body = [0; 10].into();
-                answers.keep(to, Waiting { body, is_end });
+                answers.keep(to, HeldRecord { body, is_end });
             }
         }
-        // Other queries of the client go on.
+        // The client's other queries are unaffected.
         assert!(answers.may_send(now, other, false));
         let mut end = None;
         while let Some(due) = answers.poll_timeout() {
@@ -253,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_remains_of_a_client_that_is_gone() {
+    fn removing_client_drops_its_paced_records() {
         let now = Instant::now();
         let client = |slot| RequestId {
             session: SessionId::new(slot, 0),
@@ -264,10 +265,10 @@ mod tests {
             assert!(answers.may_send(now, to, false));
             assert!(!answers.may_send(now, to, true));
             let body = [0; 10].into();
-            answers.keep(to, Waiting { body, is_end: true });
+            answers.keep(to, HeldRecord { body, is_end: true });
         }
         let bytes = answers.remove_client(client(1).session);
-        assert_eq!(bytes, size_of::<Waiting>() + 10);
+        assert_eq!(bytes, size_of::<HeldRecord>() + 10);
         assert_eq!(answers.bytes(client(1)), 0);
         assert_eq!(answers.bytes(client(2)), bytes);
     }

@@ -1,4 +1,4 @@
-//! Reads requests from received bytes.
+//! Request framing and decoding.
 
 use log::error;
 use rmp_serde::decode::Error;
@@ -12,8 +12,8 @@ use crate::util::msgpack;
 use crate::wire::rpc::{Command, RequestHeader};
 
 impl Rpc {
-    /// Handles the request at the start of `input`, or its header or body if only that is there. Returns the length of what was handled,
-    /// or `None` if all stays in the inbox, because it is incomplete or the client has to wait.
+    /// Handles the request at the start of `input`, or just its header or body if only that is available. Returns the number of
+    /// bytes consumed, or `None` if the input is incomplete or the client has to wait.
     #[inline]
     pub(crate) fn handle_part<C: Cluster>(
         &mut self,
@@ -53,7 +53,7 @@ impl Rpc {
             Expect::SkippedBody | Expect::Body { .. } => "body",
         };
         let length = match expected {
-            // It had to wait, and has no body.
+            // A deferred request without a body.
             Expect::Body { command, .. } if !command.request_has_body() => Ok(Some(0)),
             _ => sessions.connections.next_frame(id, input),
         };
@@ -72,14 +72,14 @@ impl Rpc {
         if let Expect::Body { command, seq } = expected {
             let asker = RequestId { session: id, seq };
             if command == Command::MembersFiltered
-                && Self::send_whole(sessions, cluster, asker, object)
+                && Self::send_cached_list(sessions, cluster, asker, object)
             {
                 sessions.connections.get_mut(id)?.expect = Expect::Header;
                 return Some(length);
             }
-            if self.must_wait_with(sessions, cluster, id, command, object)
+            if self.must_defer_request(sessions, cluster, id, command, object)
                 || (command == Command::MembersFiltered || is_long(object))
-                    && sessions.lets_quick_ones_pass(id)
+                    && sessions.defer_to_slow_queue(id)
             {
                 return None;
             }
@@ -128,8 +128,8 @@ impl Rpc {
         Some(length)
     }
 
-    /// Whether a request has to wait before it can be carried out.
-    pub(super) fn must_wait_with<C: Cluster>(
+    /// Whether a request must be deferred because of backpressure or the memory budget.
+    pub(super) fn must_defer_request<C: Cluster>(
         &mut self,
         sessions: &mut Sessions,
         cluster: &C,
@@ -139,7 +139,9 @@ impl Rpc {
     ) -> bool {
         match command {
             Command::Event => {
-                sessions.connections.note_room(cluster.has_room_for_event());
+                sessions
+                    .connections
+                    .set_cluster_has_capacity(cluster.has_room_for_event());
                 self.must_wait(sessions, id)
             }
             Command::Members | Command::MembersFiltered => {
@@ -161,19 +163,19 @@ impl Rpc {
     }
 }
 
-/// What has become of a request.
+/// The result of attempting to execute a request.
 pub(super) enum Progress {
     Done,
-    /// It may take long, so the quick ones of all clients go first.
+    /// The request is expensive and was deferred behind all clients' cheap requests.
     Waits,
 }
 
-/// Whether a request may take long because of its length.
+/// Whether a request is large enough to be treated as expensive.
 pub(super) const fn is_long(body: &[u8]) -> bool {
     body.len() > QUICK_BYTES_MAX
 }
 
-/// Decodes a whole object. Nil means one without any fields.
+/// Decodes a complete object. Nil decodes as an object with all fields at their defaults.
 pub(super) fn decode<'a, T: Deserialize<'a> + Default>(object: &'a [u8]) -> Result<T, Error> {
     match object {
         [0xc0] => Ok(T::default()),

@@ -1,10 +1,10 @@
-//! Publishing: records for the clients that subscribed to them, above all events for streams.
+//! Fan-out of records, mainly stream events, to subscribed clients.
 //!
-//! [`Connections`](crate::sessions::Connections) stores each record once, and the outboxes of the subscribers refer to it. A record that
-//! does not fit into an outbox is dropped and counted. Drops are logged at intervals, but never to the monitor of the
-//! client that they are about.
+//! [`Connections`](crate::sessions::Connections) stores each record once, and the subscribers' outboxes reference it. A record
+//! that does not fit in an outbox is dropped and counted. Drops are logged with rate limiting, but never to the affected
+//! client's own monitor.
 //!
-//! The memory of everything that waits to be sent is bounded in total: see [`Rpc::keep_to_memory`].
+//! The total size of all queued output is bounded: see [`Rpc::enforce_memory_budget`].
 
 use log::warn;
 
@@ -15,20 +15,21 @@ use crate::sessions::{OUTBOX_HIGH_WATER_BYTES, Overflow, RequestId, SessionId, S
 use crate::wire::encode::{header_bytes, push_member_event, push_query, push_user_event};
 use crate::wire::rpc::{MissingEventsRecord, Text, push};
 
-/// Most bytes of records that are queued per turn. With thousands of subscribers, a burst of events could otherwise block the loop
-/// for as long as it takes to copy them.
+/// Maximum bytes of records queued per event loop iteration. With thousands of subscribers, copying a burst of events could
+/// otherwise stall the event loop.
 const FAN_OUT_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// A burst of this many bytes is queued even if more events follow, so that slow subscribers are noticed early.
+/// A batch is flushed at this size even if more events follow, so that slow subscribers are detected early.
 const BURST_BYTES_MAX: usize = 64 * 1024;
 
-/// Consecutive user events with the same name, and the matching streams. They are queued together: the cost of an event
-/// then does not depend on the number of streams; the cost per stream arises once per burst.
+/// A batch of consecutive user events with the same name, along with the matching streams. Batching makes the per-event cost
+/// independent of the number of streams, because the per-stream cost is paid once per batch.
 #[derive(Debug, Default)]
 pub(super) struct Burst {
-    /// `None` if the streams are not known, because one was opened or closed.
+    /// The event name that `subscribers` was computed for, or `None` if it must be recomputed, as after a stream is opened or
+    /// closed.
     name: Option<String>,
     subscribers: Vec<RequestId>,
-    /// Length of its records, in bytes.
+    /// Total length of the batched records, in bytes.
     bytes: usize,
 }
 
@@ -52,7 +53,7 @@ fn has_caught_up(sessions: &Sessions, stream: RequestId) -> bool {
 }
 
 impl Rpc {
-    /// Ends a stream or monitor, if there is one with this Seq. No more records are queued for it.
+    /// Stops the stream or monitor with the given `Seq`, if there is one. No further records are queued for it.
     pub(super) fn stop(&mut self, sessions: &mut Sessions, stopped: RequestId) {
         self.end_burst(sessions);
         if self.monitors.seq_of(stopped.session) == Some(stopped.seq) {
@@ -63,7 +64,7 @@ impl Rpc {
         self.unreported.remove(&stopped);
     }
 
-    /// Removes all subscriptions of a client that is gone.
+    /// Removes all subscriptions of a disconnected client.
     pub(crate) fn remove_client(&mut self, sessions: &mut Sessions, id: SessionId) {
         if sessions.subscriptions.count_of(id) > 0 {
             self.end_burst(sessions);
@@ -71,36 +72,39 @@ impl Rpc {
         sessions.subscriptions.remove_client(id);
         self.unreported.retain(|stream, _| stream.session != id);
         self.monitors.remove_client(id);
-        self.forget_answers(sessions, id);
+        self.drop_paced_records(sessions, id);
         self.note_monitors(sessions);
     }
 
-    /// Lets publishers continue if they wait for room in the cluster, and it has some now. Call this once per turn.
-    pub(crate) fn look_for_room<C: Cluster>(sessions: &mut Sessions, cluster: &C) {
-        if sessions.connections.waits_for_room() {
-            sessions.connections.note_room(cluster.has_room_for_event());
+    /// Resumes publishers if the cluster has regained capacity. Call this once per event loop iteration.
+    pub(crate) fn check_cluster_capacity<C: Cluster>(sessions: &mut Sessions, cluster: &C) {
+        if sessions.connections.awaits_cluster_capacity() {
+            sessions
+                .connections
+                .set_cluster_has_capacity(cluster.has_room_for_event());
         }
     }
 
-    /// Whether a client's next event must wait: until reading subscribers have caught up, for room in the cluster, or for the
-    /// next turn.
+    /// Whether a client's next event must wait, because a subscriber is behind, the cluster is at capacity, or this iteration's
+    /// fan-out quota is used up.
     pub(super) fn must_wait(&mut self, sessions: &mut Sessions, publisher: SessionId) -> bool {
         if sessions.connections.must_wait(publisher) {
             return true;
         }
-        let must_wait = self.has_fanned_out();
+        let must_wait = self.fan_out_quota_reached();
         if must_wait {
             sessions.connections.mark_ready(publisher);
         }
         must_wait
     }
 
-    /// Whether the limit of bytes queued per turn is reached.
-    pub(super) const fn has_fanned_out(&self) -> bool {
+    /// Whether this iteration's fan-out quota is used up.
+    pub(super) const fn fan_out_quota_reached(&self) -> bool {
         self.fanned_out >= FAN_OUT_BYTES_MAX
     }
 
-    /// Publishes an event to its streams: a user event together with the next ones, or at [`hand_out`](Self::hand_out).
+    /// Publishes an event to the matching streams. User events are batched until a different event arrives or
+    /// [`flush_burst`](Self::flush_burst) is called.
     pub(crate) fn publish_event(&mut self, sessions: &mut Sessions, event: &Event) {
         if sessions.subscriptions.is_empty() {
             return;
@@ -110,7 +114,7 @@ impl Rpc {
             Event::Member(_) | Event::Query(_) => None,
         };
         if name.is_none() || self.burst.name.as_ref() != name {
-            self.hand_out(sessions, None);
+            self.flush_burst(sessions, None);
             self.burst.name = name.cloned();
             sessions
                 .subscriptions
@@ -126,12 +130,12 @@ impl Rpc {
             Event::Query(event) => {
                 let id_at = push_query(&mut self.body, event);
                 self.store(sessions, self.burst.subscribers.len(), Some(id_at));
-                return self.hand_out(sessions, Some(event));
+                return self.flush_burst(sessions, Some(event));
             }
         }
         self.store(sessions, self.burst.subscribers.len(), None);
         if name.is_none() || self.burst.bytes >= BURST_BYTES_MAX {
-            self.hand_out(sessions, None);
+            self.flush_burst(sessions, None);
         }
     }
 
@@ -169,8 +173,8 @@ impl Rpc {
         }
     }
 
-    /// Stores the encoded record for this many subscribers. `query_id_at` is the position of a query's ID, which differs
-    /// between clients.
+    /// Stores the encoded record and charges its fan-out to the quota. For a query, `query_id_at` is the offset of the query ID,
+    /// which differs between clients.
     pub(super) fn store(
         &mut self,
         sessions: &mut Sessions,
@@ -182,8 +186,8 @@ impl Rpc {
         self.fanned_out += subscribers * (header_bytes(0) + self.body.len());
     }
 
-    /// Queues the current burst for its streams. A query is one by itself.
-    pub(crate) fn hand_out(&mut self, sessions: &mut Sessions, query: Option<&QueryEvent>) {
+    /// Queues the current batch for its streams. A query always forms a batch of its own.
+    pub(crate) fn flush_burst(&mut self, sessions: &mut Sessions, query: Option<&QueryEvent>) {
         if sessions.connections.undelivered() > 0 {
             let subscribers = std::mem::take(&mut self.burst.subscribers);
             self.deliver(sessions, &subscribers, query);
@@ -191,14 +195,14 @@ impl Rpc {
         }
     }
 
-    /// Ends the current burst. Call it before a stream is opened or closed, so that the burst goes to the streams that
-    /// were open when it came.
+    /// Flushes and resets the current batch. Call this before opening or closing a stream, so that events go to the streams that
+    /// were open when they arrived.
     pub(super) fn end_burst(&mut self, sessions: &mut Sessions) {
-        self.hand_out(sessions, None);
+        self.flush_burst(sessions, None);
         self.burst = Burst::default();
     }
 
-    /// Publishes a record with the body that `encode` appends to these subscribers.
+    /// Publishes a record to `subscribers`, with the body that `encode` appends.
     pub(super) fn publish(
         &mut self,
         sessions: &mut Sessions,
@@ -206,14 +210,14 @@ impl Rpc {
         encode: impl FnOnce(&mut Vec<u8>),
     ) {
         // Earlier events must be sent first.
-        self.hand_out(sessions, None);
+        self.flush_burst(sessions, None);
         self.body.clear();
         encode(&mut self.body);
         self.store(sessions, subscribers.len(), None);
         self.deliver(sessions, subscribers, None);
     }
 
-    /// Queues the stored records for subscribers whose outbox has room.
+    /// Queues the stored records for each subscriber, as far as its outbox allows.
     pub(super) fn deliver(
         &mut self,
         sessions: &mut Sessions,
@@ -234,10 +238,10 @@ impl Rpc {
             }
         }
         sessions.connections.end_delivery();
-        self.keep_to_memory(sessions);
+        self.enforce_memory_budget(sessions);
     }
 
-    /// Counts records that a client has lost, and logs them.
+    /// Counts and logs records dropped for a client, and applies the overflow policy.
     pub(super) fn count_lost(&mut self, sessions: &mut Sessions, to: RequestId, count: u64) {
         let id = to.session;
         let Some(session) = sessions.connections.get_mut(id) else {
@@ -268,20 +272,20 @@ impl Rpc {
         }
     }
 
-    /// Makes room if everything that waits to be sent takes too much memory: clients that don't read their responses are
-    /// closed, then the oldest records are dropped.
+    /// Enforces the memory budget by first closing clients that are not reading their responses, then evicting the oldest
+    /// records.
     ///
-    /// The total includes records, references to them, and responses. Beyond [`memory_bytes_max`] the oldest records are
-    /// dropped, which are lost to the clients that are furthest behind. A quarter of the memory is reserved for records,
-    /// whatever responses take.
+    /// [`memory_bytes_max`] covers records, references to records, and responses. Evicting the oldest records affects the
+    /// clients that are furthest behind. A quarter of the budget is reserved for records, regardless of how much the responses
+    /// use.
     ///
     /// [`memory_bytes_max`]: crate::sessions::Config::memory_bytes_max
-    pub(crate) fn keep_to_memory(&mut self, sessions: &mut Sessions) {
+    pub(crate) fn enforce_memory_budget(&mut self, sessions: &mut Sessions) {
         let most = sessions.config.memory_bytes_max;
         if sessions.connections.memory().total() <= most {
             return;
         }
-        // Frees an eighth more than needed, because this visits all clients.
+        // Free an extra eighth of the budget to amortize the scan over all clients.
         let enough = most - most / 8;
         sessions
             .connections
@@ -289,8 +293,8 @@ impl Rpc {
         if sessions.connections.memory().total() <= most {
             return;
         }
-        // Only records that were queued can be dropped.
-        self.hand_out(sessions, None);
+        // Only queued records can be evicted, so flush the current batch first.
+        self.flush_burst(sessions, None);
         for (from, count) in sessions.connections.make_room(enough, most / 4) {
             self.count_lost(sessions, from, count.into());
             sessions.connections.handle_lost(from.session);

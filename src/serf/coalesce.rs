@@ -21,17 +21,17 @@ use crate::model::{
 use crate::name_map::NameMap;
 use crate::util::sort;
 
-/// Both windows close early at this many members,
+/// Both windows close early once this many members have pending changes.
 const MEMBERS_MAX: usize = 1024;
-/// or at this many bytes of user events.
+/// Both windows close early once this many bytes of user events have arrived.
 const USERS_BYTES_MAX: usize = 1024 * 1024;
 
-/// When the current window closes.
+/// The deadlines of a coalescing window.
 #[derive(Debug, Clone, Copy)]
 struct Window {
     period: Duration,
     quiescent: Duration,
-    /// The latest end, and the end if no other event comes.
+    /// The end of the full period, and the end of the quiescent period.
     ends: Option<(Instant, Instant)>,
 }
 
@@ -50,7 +50,7 @@ impl Window {
         self.ends = Some((now, now));
     }
 
-    /// Whether the window closes now.
+    /// Closes the window if it has expired. Returns whether the window was closed.
     fn close(&mut self, now: Instant) -> bool {
         let over = self.end().is_some_and(|end| end <= now);
         if over {
@@ -60,7 +60,7 @@ impl Window {
     }
 }
 
-/// The order of a member's events.
+/// The order in which a member's events are emitted.
 const ORDER: [MemberEventKind; MemberEventKind::ALL.len()] = [
     MemberEventKind::Join,
     MemberEventKind::Update,
@@ -72,13 +72,13 @@ const ORDER: [MemberEventKind; MemberEventKind::ALL.len()] = [
 /// What happened to a member while the window was open.
 #[derive(Debug)]
 struct Changes {
-    /// The member at its first event.
+    /// The member as of its first event.
     first: Member,
-    /// The member at its latest event.
+    /// The member as of its latest event.
     latest: Member,
     joined: bool,
     updated: bool,
-    /// Events since it last joined.
+    /// This flag and the next two cover only the events since the latest join.
     failed: bool,
     left: bool,
     reaped: bool,
@@ -121,7 +121,7 @@ impl Changes {
         }
     }
 
-    /// The member for an event of this kind, with the status that it had then.
+    /// The member, with the status that matches an event of this kind.
     fn member_at(&self, kind: MemberEventKind) -> Member {
         let member = self.latest.clone();
         match kind {
@@ -148,7 +148,7 @@ impl Changes {
         let joins = self.joined && !was_present && (is_present || reported.is_none());
         match kind {
             Join => joins,
-            // A member may come back with other tags.
+            // A member may rejoin with different tags.
             Update => {
                 let is_changed = self.updated || self.joined && *self.first != *self.latest;
                 is_changed && was_present || self.updated && joins
@@ -177,15 +177,15 @@ pub struct Coalescer {
 }
 
 impl Default for Coalescer {
-    /// Creates a coalescer with the periods of Serf's agent.
+    /// Creates a coalescer with the Serf agent's default periods.
     fn default() -> Self {
         Self::new(Duration::from_secs(3), Duration::from_secs(1))
     }
 }
 
 impl Coalescer {
-    /// Creates a coalescer. Its windows stay open for `period` at most, and close when no event has come for `quiescent`.
-    /// If either is zero, every event is emitted without delay.
+    /// Creates a coalescer whose windows close after `period`, or once no event has arrived for `quiescent`. If either duration
+    /// is zero, every event is emitted immediately.
     pub fn new(period: Duration, quiescent: Duration) -> Self {
         let window = Window {
             period,
@@ -203,7 +203,7 @@ impl Coalescer {
         }
     }
 
-    /// Sets other periods for user events than for member events.
+    /// Sets separate periods for user events.
     #[must_use]
     pub const fn with_user_periods(mut self, period: Duration, quiescent: Duration) -> Self {
         self.user_window.period = period;
@@ -211,7 +211,7 @@ impl Coalescer {
         self
     }
 
-    /// Checks that no period is too long to be added to the clock.
+    /// Checks that no period can overflow an `Instant`.
     pub(crate) fn check(&self) -> Result<(), InvalidField> {
         for window in [self.member_window, self.user_window] {
             check_delay("coalescer.period", window.period)?;
@@ -378,19 +378,19 @@ mod tests {
         assert!(std::iter::from_fn(|| coalescer.poll()).count() > 800);
     }
 
-    /// For what is known of a member and two events within a window: what is emitted.
+    /// Checks the output for every pair of events in one window, given the member's previous state.
     #[test]
     fn no_member_event_hides_another() {
         use MemberEventKind::{Failed, Join, Leave, Reap, Update};
         let start = Instant::now();
         for (known, events, expected) in [
-            // No client has heard of it.
+            // Previously unknown.
             (None, [Join, Join], &[Join][..]),
             (None, [Join, Update], &[Join, Update]),
             (None, [Join, Failed], &[Join, Failed]),
             (None, [Join, Leave], &[Join, Leave]),
             (None, [Join, Reap], &[]),
-            // It is there.
+            // Previously alive.
             (Some(Join), [Update, Update], &[Update]),
             (Some(Join), [Update, Failed], &[Update, Failed]),
             (Some(Join), [Update, Leave], &[Update, Leave]),
@@ -401,7 +401,7 @@ mod tests {
             (Some(Join), [Leave, Join], &[]),
             (Some(Join), [Leave, Reap], &[Leave, Reap]),
             (Some(Join), [Reap, Join], &[]),
-            // It has failed.
+            // Previously failed.
             (Some(Failed), [Join, Update], &[Join, Update]),
             (Some(Failed), [Join, Failed], &[]),
             (Some(Failed), [Join, Leave], &[Leave]),
@@ -409,7 +409,7 @@ mod tests {
             (Some(Failed), [Leave, Join], &[Join]),
             (Some(Failed), [Leave, Reap], &[Leave, Reap]),
             (Some(Failed), [Reap, Join], &[Join]),
-            // It has left.
+            // Previously left.
             (Some(Leave), [Join, Update], &[Join, Update]),
             (Some(Leave), [Join, Failed], &[Failed]),
             (Some(Leave), [Join, Leave], &[]),
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_comes_back_with_other_tags_is_told_of() {
+    fn rejoin_with_different_tags_emits_update() {
         let start = Instant::now();
         let mut coalescer = Coalescer::default();
         coalescer.handle_event(start, member(MemberEventKind::Join, "a"));
@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_of_member_events_is_one_event_of_each_kind() {
+    fn burst_emits_one_member_event_per_kind() {
         let start = Instant::now();
         let mut coalescer = Coalescer::default();
         for (kind, name) in [
@@ -502,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_went_and_came_back_is_not_told_of_again() {
+    fn failure_and_rejoin_in_one_window_emit_nothing() {
         let start = Instant::now();
         let mut coalescer = Coalescer::default();
         coalescer.handle_event(start, member(MemberEventKind::Join, "a"));
@@ -521,7 +521,7 @@ mod tests {
     }
 
     #[test]
-    fn user_events_that_allow_it_keep_their_newest() {
+    fn coalescable_user_events_keep_only_newest() {
         let start = Instant::now();
         let mut coalescer = Coalescer::default();
         for event in [
@@ -542,7 +542,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gathering_ends_in_spite_of_new_events() {
+    fn window_closes_after_period_despite_new_events() {
         let start = Instant::now();
         let mut coalescer = Coalescer::default();
         for tenth in 0..30 {

@@ -1,17 +1,19 @@
-//! Name conflicts: when another node uses this node's name, the cluster votes on which of the two keeps it.
+//! Name conflict resolution: when two nodes use the same name, the cluster votes on which node keeps it.
 //!
-//! The node that the majority knows stays; the other one leaves. Source: hashicorp/serf, `serf/serf.go`
+//! The node that the majority knows stays, and the other node leaves. Source: hashicorp/serf, `serf/serf.go`
 //! (`handleNodeConflict`, `resolveNodeConflict`) and `serf/internal_query.go` (`handleConflict`).
 //!
-//! A few forged packets could evict a node from a cluster of Serf. Four rules prevent that here:
-//! - Only active members that have answered this node before can vote, once each, from their own address.
-//! - A member only votes for a node that has answered it at the address it has for it, and asks it first if necessary.
-//! - A node leaves only if more than half of all possible voters know the other one. A node that has just started does not count
-//!   members from which no packets arrive: in a star, the one in the middle decides.
-//! - The loser leaves only once the winner has answered. A node that has restarted at another address loses to its former self.
+//! In Serf, a few spoofed packets can evict a node. Four rules prevent that here:
 //!
-//! A node that looks for its cluster is told that it has found it only once its name is undisputed: programs decide then, by their
-//! names among other things.
+//! - Only live, verified members can vote, once each, and only from their own address.
+//! - A member votes only for a node that it has verified at the known address, and pings the node first if necessary.
+//! - A node leaves only if a majority of all eligible voters knows the rival. A node that has just started does not count
+//!   members from which no packets arrive, so in a hub-and-spoke network the hub decides.
+//! - The loser leaves only after the winner has acked a ping. Otherwise a node that restarts at a new address would lose to its
+//!   previous run.
+//!
+//! A joining node reports that it has found its cluster only once its name is undisputed, because applications then make
+//! decisions based on member names.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,7 +21,7 @@ use std::time::Duration;
 
 use log::{debug, error, info, warn};
 
-use super::context::{Action, Asker, Context};
+use super::context::{Action, Context, QueryOrigin};
 use super::member_list::MemberList;
 use super::members::Members;
 use super::message::ConflictResponse;
@@ -28,38 +30,38 @@ use crate::cluster::Output;
 use crate::model::{ClusterError, MemberStatus, NodeName, QueryId, QueryRequest};
 use crate::util::lossless;
 
-/// Nodes that have run for longer than this have not just started, and are equally old in a name conflict.
+/// Nodes older than this no longer count as just started, and are considered equally old in a name conflict.
 const AGE_MAX: Duration = Duration::from_secs(30);
-/// Longer than it takes to learn that the other node has gone.
-const LOWER_WAITS: Duration = Duration::from_secs(3);
-/// Most votes about one conflict.
+/// Extra delay for the node with the lower address. Exceeds the time needed to notice that the rival has exited.
+const LOWER_ADDRESS_DELAY: Duration = Duration::from_secs(3);
+/// Maximum number of voting rounds per conflict.
 const VOTES_MAX: u8 = 5;
-/// Most votes of this node that wait for an answer.
-const OWED_MAX: usize = 16;
+/// Maximum number of votes that this node defers until the candidate is verified.
+const DEFERRED_VOTES_MAX: usize = 16;
 
-/// Whether this node has found its cluster.
+/// Progress of the search for the cluster.
 #[derive(Debug, Default, PartialEq, Eq)]
 enum Search {
-    /// It has, or has looked for none.
+    /// The cluster was found, or there was none to look for.
     #[default]
     Over,
     Looking,
-    /// It has the state of another member. A seed that answers is told of first.
+    /// A peer's state has been merged. A responding seed takes precedence in the report.
     Met,
-    /// This seed or member has answered, but another node may own this one's name.
+    /// This seed or member has responded, but another node may own the local name.
     Disputed(NodeName),
 }
 
-/// The answers in a vote.
+/// The responses in a voting round.
 #[derive(Debug, Default, Clone, Copy)]
 struct Tally {
     answers: u32,
-    /// How many of them are for this node.
+    /// Number of votes for the local node.
     ours: u32,
 }
 
 impl Tally {
-    /// Whether a node has lost this vote, in which `voters` members could have answered.
+    /// Whether the local node has lost, given the number of eligible `voters`.
     const fn is_lost(self, voters: u32) -> bool {
         !self.is_won() && self.answers - self.ours > voters / 2
     }
@@ -69,33 +71,33 @@ impl Tally {
     }
 }
 
-/// How far a vote has come.
+/// The state of the current voting round.
 #[derive(Debug, Default)]
 enum Vote {
     #[default]
     None,
-    /// Answers are counted, and so are the other addresses that they name.
+    /// Responses are being counted, along with the votes for each other address.
     Open(Tally, BTreeMap<SocketAddr, u32>),
-    /// The winner is asked whether it is there.
+    /// The vote is lost, and the winner is being challenged.
     Lost(Tally),
 }
 
-/// The vote on this node's name.
+/// Resolves conflicts over the local node's name.
 #[derive(Debug, Default)]
 pub(super) struct NameConflict {
     search: Search,
     vote: Vote,
-    /// Number of votes about the current conflict.
+    /// Number of voting rounds in the current conflict.
     votes: u8,
-    /// The latest other node with this node's name.
+    /// Address of the latest node seen with the local node's name.
     rival: Option<SocketAddr>,
-    /// Conflict queries of others that are answered once the node of this name has answered.
+    /// Conflict queries whose responses are deferred until the named node is verified.
     owed: Vec<(NodeName, QueryId)>,
 }
 
 /// The search for the cluster.
 impl NameConflict {
-    /// `looks`: the node has seeds, or knows others from before.
+    /// `looks` is set if the node has seeds, or members from a snapshot.
     pub(super) fn new(looks: bool) -> Self {
         let search = if looks { Search::Looking } else { Search::Over };
         Self {
@@ -104,12 +106,12 @@ impl NameConflict {
         }
     }
 
-    /// Whether the node knows its cluster and owns its name there.
+    /// Whether the node has found its cluster and its name is undisputed.
     pub(super) fn has_found_cluster(&self) -> bool {
         self.search == Search::Over
     }
 
-    /// Handles that a seed has answered. It is reported once, and not before the conflict about this node's name has ended.
+    /// Handles a response from a seed. The seed is reported once, and only after any conflict over the local name is resolved.
     pub(super) fn handle_found(&mut self, cx: &mut Context, members: &Members, seed: NodeName) {
         if !matches!(self.search, Search::Looking | Search::Met) {
             return;
@@ -123,15 +125,15 @@ impl NameConflict {
         }
     }
 
-    /// Handles that the state of another node is merged: with a snapshot there need not be a seed, and others may find this
-    /// node before it finds them.
+    /// Records that a peer's state has been merged. A node with a snapshot may have no seeds, and peers may contact this node
+    /// first.
     pub(super) fn handle_merged(&mut self) {
         if self.search == Search::Looking {
             self.search = Search::Met;
         }
     }
 
-    /// Handles that a node whose state is merged is a member. Call this after all events of gossip.
+    /// Advances the search once a merged state has produced a live member. Call this after handling all gossip events.
     pub(super) fn handle_members(&mut self, cx: &mut Context, members: &Members) {
         if self.search == Search::Met
             && let Some(member) = members.list.company()
@@ -141,7 +143,7 @@ impl NameConflict {
         }
     }
 
-    /// Reports the seed that has answered, as the name is undisputed now.
+    /// Reports the seed that responded, now that the name is undisputed.
     fn end_search(&mut self, cx: &mut Context) {
         self.rival = None;
         if let Search::Disputed(seed) = &mut self.search {
@@ -152,7 +154,7 @@ impl NameConflict {
     }
 }
 
-/// This node's own name.
+/// Conflicts over the local name.
 impl NameConflict {
     /// Handles two nodes with the same name.
     pub(super) fn handle_conflict(
@@ -176,9 +178,10 @@ impl NameConflict {
         }
     }
 
-    /// Has the members vote on this node's name. If there are none, the one of the two stays that has run for longer: each
-    /// asks after as long as it has run whether the other is still there. If both have just started, the one with the
-    /// higher address asks first.
+    /// Starts a vote on the local name.
+    ///
+    /// Without voters, the older node wins: each node waits for as long as it has been running, and then challenges the rival.
+    /// If both have just started, the node with the higher address challenges first.
     fn settle(&mut self, cx: &mut Context, members: &Members) {
         let Some(rival) = self.rival else {
             return;
@@ -186,15 +189,20 @@ impl NameConflict {
         if !members.list.has_company() {
             let age = cx.age();
             let lower = cx.gossip.advertise() < rival;
-            let wait = age.min(AGE_MAX) + if lower { LOWER_WAITS } else { Duration::ZERO };
+            let wait = age.min(AGE_MAX)
+                + if lower {
+                    LOWER_ADDRESS_DELAY
+                } else {
+                    Duration::ZERO
+                };
             cx.gossip.challenge(cx.now + wait, rival);
         } else if matches!(self.vote, Vote::None) {
             self.votes = 0;
-            have_them_vote(cx);
+            start_vote(cx);
         }
     }
 
-    /// Handles that the other node with this node's name has answered. This one goes if it has lost the vote, or if nobody can vote.
+    /// Handles an ack from the rival. This node is evicted if it has lost the vote, or if there are no voters.
     pub(super) fn handle_outranked(
         &mut self,
         cx: &mut Context,
@@ -216,7 +224,7 @@ impl NameConflict {
         cx.outputs.push(Output::Evicted { reason });
     }
 
-    /// Handles that the other node with this node's name does not answer. Packets may have been lost, so another vote follows.
+    /// Handles a rival that does not ack. The cause may be packet loss, so another vote follows.
     pub(super) fn handle_unrivalled(&mut self, cx: &mut Context) {
         if matches!(self.vote, Vote::Lost(_)) {
             info!(
@@ -227,7 +235,7 @@ impl NameConflict {
         }
     }
 
-    /// Handles that the members were asked, or why they were not.
+    /// Handles the result of sending the conflict query.
     pub(super) fn handle_asked(&mut self, cx: &mut Context, asked: Result<(), ClusterError>) {
         match asked {
             Ok(()) => {
@@ -266,7 +274,7 @@ impl NameConflict {
         let winner = winner.map(|(addr, _)| addr).or(self.rival);
         let is_new = cx.age() < AGE_MAX;
         let voters = members.iter().filter(|member| {
-            // Failed ones count as well, because a forged message may have declared them dead.
+            // Failed members count too, because a forged message may have declared them dead.
             member.status != MemberStatus::Left
                 && *member.name != *cx.config.name
                 && cx.gossip.has_answered(&member.name)
@@ -289,10 +297,10 @@ impl NameConflict {
         }
     }
 
-    /// Follows a vote that has decided nothing with another one, a few times.
+    /// Repeats an inconclusive vote, up to `VOTES_MAX` rounds.
     fn vote_again(&mut self, cx: &mut Context) {
         if self.votes < VOTES_MAX {
-            have_them_vote(cx);
+            start_vote(cx);
         } else {
             self.end_search(cx);
         }
@@ -300,18 +308,19 @@ impl NameConflict {
 }
 
 /// Asks all members which address they know for this node's name.
-fn have_them_vote(cx: &mut Context) {
+fn start_vote(cx: &mut Context) {
     let request = QueryRequest {
         name: format!("{INTERNAL_PREFIX}conflict"),
         payload: Some(lossless::to_bytes(&cx.config.name).into_owned()),
         ..QueryRequest::default()
     };
-    cx.act(Action::Ask(request, Asker::Conflict));
+    cx.act(Action::Ask(request, QueryOrigin::Conflict));
 }
 
-/// The names of others.
+/// Votes on the names of other nodes.
 impl NameConflict {
-    /// Answers with the node that this one knows by a name, unless the name is its own. Returns whether it does, perhaps later.
+    /// Responds to a conflict query with the member known under the queried name, unless that is the local name. Returns whether
+    /// a response is sent, now or later.
     pub(super) fn answer(
         &mut self,
         cx: &mut Context,
@@ -327,8 +336,8 @@ impl NameConflict {
         if cx.gossip.has_answered(name) {
             vote(cx, members, query, name);
         } else if cx.gossip.living(name).is_some() {
-            // It may be invented. It gets the vote once it has answered.
-            if self.owed.len() == OWED_MAX {
+            // The node may be spoofed, so the vote waits until the node is verified.
+            if self.owed.len() == DEFERRED_VOTES_MAX {
                 let (_, oldest) = self.owed.remove(0);
                 cx.act(Action::Drop(oldest));
             }
@@ -340,7 +349,7 @@ impl NameConflict {
         true
     }
 
-    /// Answers the conflict queries that waited for an answer of this node.
+    /// Responds to the conflict queries that were waiting for `name` to be verified.
     pub(super) fn cast_votes(&mut self, cx: &mut Context, members: &MemberList, name: &str) {
         let due = self.owed.extract_if(.., |(other, _)| **other == *name);
         for (_, query) in due {
@@ -352,7 +361,7 @@ impl NameConflict {
 fn vote(cx: &mut Context, members: &MemberList, query: QueryId, name: &str) {
     let mut response = Vec::new();
     ConflictResponse::encode(members.get(name), &mut response);
-    cx.act(Action::Answer(query, response.into()));
+    cx.act(Action::Respond(query, response.into()));
 }
 
 #[cfg(test)]
@@ -360,10 +369,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn more_than_half_of_all_voters_have_a_node_go() {
+    fn eviction_requires_majority_of_eligible_voters() {
         let tally = |answers, ours| Tally { answers, ours };
         assert!(tally(4, 1).is_lost(5));
-        // A few of many voters are for the other node.
+        // The rival has most of the responses, but no majority of the eligible voters.
         assert!(!tally(4, 1).is_lost(6));
         assert!(!tally(4, 3).is_lost(4));
     }

@@ -1,7 +1,7 @@
-//! Changes of files that the owner is to write: the snapshot, the keyring and the tags.
+//! File writes for the owner to perform: the snapshot, the keyring and the tags.
 //!
-//! The owner writes one change at a time. Those that come meanwhile are combined in the next one, so that many concurrent
-//! changes cause only two writes.
+//! Only one write is in flight at a time. Changes that arrive in the meantime are batched into the next write (group commit), so
+//! any number of concurrent changes causes only two writes.
 
 use std::time::Instant;
 
@@ -13,7 +13,7 @@ use crate::gossip::codec::keyring::Keyring;
 use crate::gossip::codec::message::META_BYTES_MAX;
 use crate::model::{ClusterError, OperationId, QueryId, Tags};
 
-/// A change of a file. Report its result to [`Serf::file_written`](super::Serf::file_written).
+/// A file write for the owner to perform. Report the result to [`Serf::file_written`](super::Serf::file_written).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FileCommand {
     /// Change the snapshot.
@@ -24,39 +24,40 @@ pub enum FileCommand {
     Tags(Tags),
 }
 
-/// Most changes of the tags, and of the keyring, that can wait for the disk.
+/// Maximum number of pending tag changes, and separately of pending keyring changes.
 const WAITING_MAX: usize = 128;
-/// Error text for further changes.
+/// The error message when that limit is reached.
 pub(super) const TOO_MANY_WAIT: &str = "too many disk writes are pending";
 
-/// Pending changes of files, and the operations and queries that wait for them.
+/// Pending file writes, and the operations and queries that wait for them.
 #[derive(Debug, Default)]
 pub(super) struct Files {
     pub(super) snapshot: Option<Snapshot>,
     /// Key queries to answer once the keyring is written.
     answers: Vec<(QueryId, NodeKeyResponse)>,
-    /// Operations whose tags are to be written next, with the tags before and after: other operations may change other tags at the same time.
+    /// Pending tag operations, with the tags before and after each. The difference is applied, because concurrent operations may
+    /// change other tags.
     tags: Vec<(OperationId, Tags, Tags)>,
-    /// The change that the owner is writing.
+    /// The write in flight.
     writing: Option<Writing>,
-    /// Whether the last write of the keyring, or of the snapshot, has failed.
+    /// Whether the last keyring write failed. `snapshot_failed` tracks the same for the snapshot.
     keyring_failed: bool,
     snapshot_failed: bool,
     /// Whether the snapshot comes next, so that the other files can't starve it.
     snapshot_first: bool,
 }
 
-/// A change that the owner writes, with what waits for it.
+/// A write in flight, with the requests that wait for it.
 #[derive(Debug)]
 pub(super) enum Writing {
     Snapshot,
     /// Key queries to answer.
     Keyring(Vec<(QueryId, NodeKeyResponse)>),
-    /// The node's next tags, and the operations that continue with them.
+    /// The new tags, and the operations to resume once the tags are written.
     Tags(Tags, Vec<OperationId>),
 }
 
-/// Makes the change between two sets of tags to others.
+/// Applies the difference between `before` and `after` to `tags`.
 fn retagged(tags: &Tags, before: &Tags, after: &Tags) -> Tags {
     let removed = before.iter().map(|(key, _)| key);
     let removed = removed.filter(|key| after.get(key).is_none());
@@ -67,12 +68,12 @@ fn retagged(tags: &Tags, before: &Tags, after: &Tags) -> Tags {
     )
 }
 
-/// Whether the encoded tags fit into the meta data of gossip.
+/// Whether the encoded tags fit in the gossip metadata.
 pub(super) fn tags_fit(tags: &Tags, protocol: u8) -> bool {
     encode_meta(tags, protocol).len() <= META_BYTES_MAX
 }
 
-/// Ends an operation with the error that the tags are too large.
+/// Fails an operation because the tags are too large.
 pub(super) fn refuse_tags(cx: &mut Context, operation_id: OperationId) {
     let error = ClusterError::TagsTooLarge(META_BYTES_MAX);
     cx.outputs.fail(operation_id, error);
@@ -90,17 +91,17 @@ impl Files {
         }
     }
 
-    /// Has the keyring written, and this query answered then.
+    /// Schedules a keyring write, after which `query` is answered.
     pub(super) fn write_keyring(&mut self, query: QueryId, answer: NodeKeyResponse) {
         self.answers.push((query, answer));
     }
 
-    /// Whether the keyring file lacks the last change.
+    /// Whether the keyring file is stale because the last write failed.
     pub(super) const fn lacks_keys(&self) -> bool {
         self.keyring_failed
     }
 
-    /// Has the tags written that an operation changes. Returns whether there was room.
+    /// Schedules a write for an operation's tag change. Returns `false` if too many changes are pending.
     pub(super) fn write_tags(
         &mut self,
         operation_id: OperationId,
@@ -114,12 +115,12 @@ impl Files {
         has_room
     }
 
-    /// Ends the current change. Returns what waited for it.
+    /// Takes the write in flight, with the requests that wait for it.
     pub(super) const fn end_writing(&mut self) -> Option<Writing> {
         self.writing.take()
     }
 
-    /// Handles the result of a change of the keyring. Returns the nodes to answer now.
+    /// Handles the result of a keyring write. Returns the responses to send.
     pub(super) fn keyring_written(
         &mut self,
         mut answers: Vec<(QueryId, NodeKeyResponse)>,
@@ -136,7 +137,7 @@ impl Files {
         answers
     }
 
-    /// Number of operations and answers that wait for a file.
+    /// Number of operations and responses that wait for a write.
     pub(super) fn waiting(&self) -> usize {
         let written = match &self.writing {
             Some(Writing::Keyring(answers)) => answers.len(),
@@ -146,18 +147,18 @@ impl Files {
         self.answers.len() + self.tags.len() + written
     }
 
-    /// Number of changes that were not polled yet.
+    /// Number of keyring and tag writes that have not been polled yet.
     pub(super) fn unpolled(&self) -> usize {
         usize::from(!self.answers.is_empty()) + usize::from(!self.tags.is_empty())
     }
 
-    /// The error if no more changes of the keyring can wait.
+    /// Returns an error message if too many keyring changes are pending.
     pub(super) fn keyring_refusal(&self) -> Option<String> {
         let full = self.answers.len() >= WAITING_MAX;
         full.then(|| keyring_failure(TOO_MANY_WAIT))
     }
 
-    /// Handles the result of a change of the snapshot.
+    /// Handles the result of a snapshot write.
     pub(super) fn snapshot_written(&mut self, now: Instant, result: &Result<(), String>) {
         let failed_before = std::mem::replace(&mut self.snapshot_failed, result.is_err());
         if let Err(error) = result {
@@ -171,7 +172,7 @@ impl Files {
         }
     }
 
-    /// Returns the next change, unless one is being written.
+    /// Returns the next write, unless a write is in flight.
     pub(super) fn poll(&mut self, cx: &mut Context) -> Option<FileCommand> {
         if self.writing.is_some() {
             return None;
@@ -202,8 +203,8 @@ impl Files {
         })
     }
 
-    /// The tags with the pending changes, except those that would make them too long. What does not fit into the share of the turn is
-    /// written after these.
+    /// Applies pending tag changes for one time slice and returns the write. A change that would exceed the size limit fails,
+    /// and the remaining changes wait for the next write.
     fn poll_tags(&mut self, cx: &mut Context) -> Option<FileCommand> {
         let mut tags = cx.config.tags.clone();
         let mut operation_ids = Vec::new();

@@ -1,11 +1,13 @@
-//! Encryption keys: operations on those of all nodes, and key queries on this node's keyring.
+//! Encryption key management: cluster-wide key operations, and key queries against the local keyring.
 //!
-//! One operation runs at a time, because two at once could leave the cluster without a common key. Each is an internal
-//! query, whose answers [`KeyManager`] collects.
+//! Each operation is an internal query whose responses [`KeyManager`] collects. Operations run one at a time, because concurrent
+//! operations could leave the cluster without a common key.
 //!
-//! A key that is gone, or back, can open the cluster or lock nodes out, and anybody can record a query and send it again after all
-//! nodes have restarted. So this node changes a key for another one only after that has proved that it asks now. Source: hashicorp/serf, `serf/keymanager.go` and
-//! `serf/internal_query.go`.
+//! Reinstalling or removing a key can expose the cluster or lock nodes out, and an attacker can capture a key query and replay
+//! it after all nodes have restarted. This node therefore changes its keyring only after the requester has answered a nonce
+//! challenge.
+//!
+//! Source: hashicorp/serf, `serf/keymanager.go` and `serf/internal_query.go`.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -13,7 +15,7 @@ use std::net::SocketAddr;
 use log::{error, info, warn};
 use zeroize::Zeroizing;
 
-use super::context::{Action, Asker, Context};
+use super::context::{Action, Context, QueryOrigin};
 use super::files::Files;
 use super::member_list::MemberList;
 use super::members::some_names;
@@ -28,23 +30,23 @@ use crate::model::{
     QueryRequest,
 };
 
-/// Most nodes that are listed by name as not having answered a key query.
+/// Maximum number of unresponsive nodes that a report lists by name.
 const SILENT_MAX: usize = 1024;
-/// Longest message of a node in a result, in bytes.
+/// Maximum length of a node's message in a report, in bytes.
 const MESSAGE_BYTES_MAX: usize = 1024;
-/// Most different keys in a result.
+/// Maximum number of distinct keys in a report.
 const KEYS_SEEN_MAX: usize = 1024;
-/// Room for a key request without its key, in bytes.
+/// Encoded size of a key request, excluding the key (upper bound, in bytes).
 const REQUEST_BYTES: usize = 32;
-/// Longest key as text: 32 bytes in base64.
+/// Length of the longest key, 32 bytes, in base64.
 const KEY_TEXT_MAX: usize = 44;
 const NO_ANSWER: &str = "no response before the timeout";
-/// Most operations of other nodes that wait for a proof.
-const DOUBTED_MAX: usize = 64;
-/// How often a node is asked for a proof: many others may ask it at the same time.
+/// Maximum number of remote operations that await a challenge response.
+const UNCONFIRMED_MAX: usize = 64;
+/// Challenge attempts per operation. The requester may be receiving challenges from many nodes concurrently.
 const TRIES_MAX: u32 = 3;
 
-/// Counts a node that has this key. Texts that can't be keys are ignored.
+/// Counts a node that has this key. Strings of an impossible length are ignored.
 fn count_key(counts: &mut Vec<(String, u64)>, key: String) {
     if !(1..=KEY_TEXT_MAX).contains(&key.len()) {
         return;
@@ -59,28 +61,28 @@ fn count_key(counts: &mut Vec<(String, u64)>, key: String) {
 /// Changes and lists the encryption keys of all nodes.
 #[derive(Debug, Default)]
 pub(super) struct KeyManager {
-    /// What the nodes have answered so far.
+    /// The running operation and the responses so far.
     running: Option<(OperationId, KeyReport)>,
-    /// Its query.
+    /// The query of the running operation.
     query: Option<QueryId>,
     waiting: VecDeque<(OperationId, KeyOperation)>,
-    /// Operations of other nodes, the oldest first.
-    doubted: VecDeque<Doubted>,
+    /// Remote operations that await a challenge response, oldest first.
+    doubted: VecDeque<UnconfirmedKeyOp>,
 }
 
-/// A key operation of another node, which has not proved yet that it asks for it now.
+/// A remote key operation whose requester has not answered the nonce challenge yet.
 #[derive(Debug)]
-pub(super) struct Doubted {
+pub(super) struct UnconfirmedKeyOp {
     pub(super) query: QueryId,
     pub(super) name: String,
     pub(super) payload: Zeroizing<Vec<u8>>,
     pub(super) takes_remarks: bool,
     asker: (String, SocketAddr),
-    /// How often it was asked for a proof.
+    /// Number of challenges sent.
     tries: u32,
 }
 
-/// Adds a node's answer to a report.
+/// Adds a node's response to a report.
 fn add_answer(report: &mut KeyReport, from: &str, payload: &[u8]) {
     let (failed, kept, mut message) = match NodeKeyResponse::decode(payload) {
         Ok(response) => {
@@ -122,8 +124,8 @@ fn add_answer(report: &mut KeyReport, from: &str, payload: &[u8]) {
 const NO_KEYRING_TO_MODIFY: &str = "No keyring to modify (encryption not enabled)";
 const NO_KEYRING_TO_LIST: &str = "Keyring is empty (encryption not enabled)";
 
-/// Applies a key query to the keyring; `None` if the node has none. `name` is without the internal prefix. Returns the new
-/// keyring if it changes, or an error for the log.
+/// Applies a key query to `ring`, which is `None` if encryption is disabled. `name` excludes the internal prefix. Returns the
+/// new keyring if it changed, or an error for the log.
 fn apply_key_query(
     ring: Option<&Keyring>,
     name: &str,
@@ -149,7 +151,7 @@ fn apply_key_query(
         return Ok(None);
     }
     let mut changed = ring.clone();
-    // In the words of Serf's log.
+    // The wording matches Serf's log.
     let (deed, done) = match name {
         "install-key" => {
             let key = Key::new(request.key);
@@ -171,7 +173,7 @@ impl KeyManager {
         usize::from(self.running.is_some()) + self.waiting.len() + self.doubted.len()
     }
 
-    /// Starts an operation, after those that wait.
+    /// Queues an operation, and starts it if no operation is running.
     pub(super) fn start(
         &mut self,
         cx: &mut Context,
@@ -182,12 +184,12 @@ impl KeyManager {
         self.start_next(cx);
     }
 
-    /// Forgets an operation that has not begun.
+    /// Cancels an operation that has not started.
     pub(super) fn cancel(&mut self, operation_id: OperationId) {
         self.waiting.retain(|(waiting, _)| *waiting != operation_id);
     }
 
-    /// Begins the next operation, if none runs.
+    /// Starts the next operation unless an operation is running.
     fn start_next(&mut self, cx: &mut Context) {
         while self.running.is_none()
             && let Some((operation_id, operation)) = self.waiting.pop_front()
@@ -201,25 +203,25 @@ impl KeyManager {
             match request(operation) {
                 Ok(request) => {
                     self.running = Some((operation_id, report));
-                    cx.act(Action::Ask(request, Asker::KeyManager));
+                    cx.act(Action::Ask(request, QueryOrigin::KeyManager));
                 }
                 Err(error) => fail(cx, operation_id, error),
             }
         }
     }
 
-    /// Handles that the nodes are asked for the current operation.
+    /// Records the query that was sent for the running operation.
     pub(super) const fn handle_asked(&mut self, query: QueryId) {
         self.query = Some(query);
     }
 
-    /// The number of the query for the current operation.
+    /// The query ID of the running operation.
     pub(super) fn query(&self) -> Option<u32> {
         let query = self.running.as_ref().and(self.query)?;
         Some(query.id)
     }
 
-    /// Has another node prove that it asks for this operation now.
+    /// Defers a remote operation and sends a nonce challenge to the requester.
     pub(super) fn doubt(
         &mut self,
         cx: &mut Context,
@@ -227,13 +229,13 @@ impl KeyManager {
         name: &str,
         takes_remarks: bool,
     ) {
-        if self.doubted.len() >= DOUBTED_MAX {
+        if self.doubted.len() >= UNCONFIRMED_MAX {
             self.doubted.pop_front();
         }
         let asker = query.source_node.clone().into_owned();
         let at = SocketAddr::new(query.addr, query.port);
         cx.gossip.prove(cx.now, &asker, at, query.id);
-        self.doubted.push_back(Doubted {
+        self.doubted.push_back(UnconfirmedKeyOp {
             query: query.query(),
             name: name.to_owned(),
             payload: Zeroizing::new(query.payload.to_vec()),
@@ -243,15 +245,15 @@ impl KeyManager {
         });
     }
 
-    /// Handles whether a node has proved that it speaks now, and what it says. Returns its operation if that is to be carried out.
+    /// Handles the result of a nonce challenge. Returns the deferred operation if the requester confirmed it.
     pub(super) fn handle_proved(
         &mut self,
         cx: &mut Context,
         number: u32,
         speaks: bool,
         presence: Option<&Presence<'_>>,
-    ) -> Option<Doubted> {
-        let is_its = |doubted: &Doubted| doubted.query.id == number;
+    ) -> Option<UnconfirmedKeyOp> {
+        let is_its = |doubted: &UnconfirmedKeyOp| doubted.query.id == number;
         let mut doubted = self.doubted.remove(self.doubted.iter().position(is_its)?)?;
         let (asker, at) = &doubted.asker;
         if !speaks && doubted.tries < TRIES_MAX {
@@ -262,7 +264,7 @@ impl KeyManager {
         }
         let asks = match presence {
             Some(presence) => presence.key_query == Some(number),
-            // Serf's agents don't say what they ask, nor do they want remarks.
+            // Serf agents do not report their running operation. Accept that only for queries without extensions.
             None => speaks && !doubted.takes_remarks,
         };
         if !asks {
@@ -275,7 +277,7 @@ impl KeyManager {
         asks.then_some(doubted)
     }
 
-    /// Handles that the nodes could not be asked for the current operation.
+    /// Fails the running operation because its query could not be sent.
     pub(super) fn handle_error(&mut self, cx: &mut Context, error: ClusterError) {
         if let Some((operation_id, _)) = self.running.take() {
             fail(cx, operation_id, error);
@@ -283,7 +285,7 @@ impl KeyManager {
         self.start_next(cx);
     }
 
-    /// Handles a node's answer to the current operation. Returns whether it was the last one.
+    /// Handles a response to the running operation. Returns whether all nodes have responded.
     pub(super) fn handle_answer(&mut self, from: &str, payload: &[u8]) -> bool {
         let Some((_, report)) = &mut self.running else {
             return false;
@@ -292,7 +294,7 @@ impl KeyManager {
         report.responses == report.nodes
     }
 
-    /// Handles the end of the query of the current operation.
+    /// Handles the end of the running operation's query.
     pub(super) fn handle_end(
         &mut self,
         cx: &mut Context,
@@ -314,7 +316,7 @@ impl KeyManager {
         self.end(cx, silent);
     }
 
-    /// Ends the current operation, for which `silent` nodes have not answered in time, and begins the next one.
+    /// Completes the running operation and starts the next. `silent` lists the nodes that did not respond in time.
     pub(super) fn end(&mut self, cx: &mut Context, silent: Vec<NodeName>) {
         if let Some((operation_id, mut report)) = self.running.take() {
             let no_answer = |name: NodeName| (name.to_string(), NO_ANSWER.to_owned());
@@ -339,7 +341,7 @@ fn fail(cx: &mut Context, operation_id: OperationId, error: ClusterError) {
     cx.outputs.complete(operation_id, outcome);
 }
 
-/// The query of an operation.
+/// Builds the query for an operation.
 fn request(operation: KeyOperation) -> Result<QueryRequest, ClusterError> {
     let (name, key) = match operation {
         KeyOperation::Install(key) => ("install-key", key),
@@ -358,7 +360,7 @@ fn request(operation: KeyOperation) -> Result<QueryRequest, ClusterError> {
     })
 }
 
-/// Carries out a key query of another node or of this one. It is answered at once, or after the keyring file was written.
+/// Executes a local or remote key query. The response is sent immediately, or after the keyring file has been written.
 pub(super) fn act_on_key_query(
     cx: &mut Context,
     files: &mut Files,
@@ -396,7 +398,7 @@ pub(super) fn act_on_key_query(
     answer_key_query(cx, query, response);
 }
 
-/// Answers a key query. A list of keys that is too long is truncated, with a note.
+/// Responds to a key query. An oversized key list is truncated, and the response says so.
 pub(super) fn answer_key_query(cx: &mut Context, query: QueryId, mut response: NodeKeyResponse) {
     let count = response.keys.len();
     loop {
@@ -411,7 +413,7 @@ pub(super) fn answer_key_query(cx: &mut Context, query: QueryId, mut response: N
             );
             continue;
         }
-        return cx.act(Action::Answer(query, payload));
+        return cx.act(Action::Respond(query, payload));
     }
 }
 
@@ -443,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_keyring_there_is_nothing_to_work_on() {
+    fn key_queries_fail_without_keyring() {
         assert_eq!(apply(None, "list-keys", b"").0.message, NO_KEYRING_TO_LIST);
         let (installed, _) = apply(None, "install-key", &[1; 16]);
         assert_eq!(installed.message, NO_KEYRING_TO_MODIFY);

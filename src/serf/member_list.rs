@@ -1,20 +1,21 @@
-//! The member list: gossip's view of the nodes, combined with their join and leave intents.
+//! The member list: the gossip layer's view of the nodes, combined with their join and leave intents.
 //!
-//! Gossip detects whether a node is alive. Intents, ordered by the members' Lamport clock, tell a node that leaves from
-//! one that fails (`handleNode…` in `serf/serf.go`). Failed and left members are kept for a day, so that failed ones
-//! can be reconnected and other nodes learn about the left ones; then they are reaped.
+//! Gossip detects whether a node is alive. Intents, ordered by the member Lamport clock, distinguish a graceful leave from a
+//! failure (`handleNode…` in `serf/serf.go`). Failed and left members are kept for a day by default, so that failed members can
+//! be reconnected and leaves can propagate. After that, they are reaped.
 //!
 //! Differences from Serf:
-//! - An active member that missed a leave intent about itself, and so could not refute it, does not stay leaving
-//!   forever.
-//! - Pruning a member that is leaving takes effect after a delay, without blocking anything. One that runs is removed at
-//!   once: operators remove it first, and switch it off afterwards.
-//! - A pruned member leaves a tombstone, so that nodes that missed the prune can't bring it back. It becomes a member
-//!   again only once it has sent a join intent or answered this node. One that ran when it was pruned answers anyway, so
-//!   it has to start or join again, or to be gone first.
 //!
-//! Invariants: the local node is always a member; a node is either a member or has a [`Trace`], never both; each change
-//! that clients can see raises the version.
+//! - A live member that missed a leave intent about itself, and so could not refute it, does not stay in the leaving state
+//!   forever.
+//! - Pruning a leaving member takes effect after a delay, without blocking. A live member is removed immediately, because
+//!   operators remove a node first and shut it down afterwards.
+//! - A pruned member leaves a tombstone, so that nodes that missed the prune cannot resurrect the member. The node is readmitted
+//!   only after it sends a join intent or acks a ping. A node that was pruned while running acks pings anyway, so it must first
+//!   restart, rejoin, fail or leave.
+//!
+//! Invariants: the local node is always a member; a node is either a member or has a [`BufferedIntent`], never both; every change that is
+//! visible to clients increments the version.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
@@ -32,27 +33,27 @@ use super::message::Intent;
 /// How long this node stays up after it has left, so that the broadcast can propagate (Serf's
 /// `LeavePropagateDelay`).
 pub(super) const LEAVE_PROPAGATE_DELAY: Duration = Duration::from_secs(1);
-/// How long a member has to stay alive after a force-leave before it counts as active without refuting. This is longer
-/// than a leave takes.
+/// Time after which a leaving member that is still alive reverts to the alive status without a refutation. Longer than a leave
+/// takes.
 const LEAVE_MAX: Duration = Duration::from_secs(60);
-/// Most traces in a small cluster. In a larger one there can be twice as many as members.
+/// Maximum number of traces in a small cluster. A larger cluster allows twice the number of members.
 const TRACES_MIN: usize = 16 * 1024;
-/// Serf's agents refute that they are to be removed. So soon after the removal, an intent that does not say that the node joins may
-/// be that.
+/// Serf agents refute their own removal. For this long after a prune, an intent without the joining flag may be such a
+/// refutation.
 const REFUTES_WITHIN: Duration = Duration::from_secs(5);
-/// How long an intent about a node that is no member is kept.
+/// How long an intent about a non-member is kept.
 const INTENT_LIFETIME: Duration = Duration::from_secs(5 * 60);
 
-/// What to do with an intent.
+/// How to react to an intent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IntentReaction {
-    /// Nothing: it is known or outdated.
+    /// Ignore the intent, which is a duplicate or stale.
     Ignore,
-    /// Rebroadcast it.
+    /// Rebroadcast the intent.
     PassOn,
     /// Broadcast a join intent, because this node was claimed to be leaving.
     Refute,
-    /// Rebroadcast it: a command removes this node, though it runs.
+    /// Rebroadcast the intent, which prunes the local node although it is running.
     Removed,
 }
 
@@ -72,17 +73,17 @@ struct MemberState {
     member: Member,
     /// Lamport time of the last intent that was applied.
     status_ltime: u64,
-    /// When it was last found to be alive.
+    /// When the member last became alive.
     alive_since: Instant,
-    /// `None` while it is alive. Boxed because few members have it.
+    /// `None` while the member is alive. Boxed because it is rarely set.
     departure: Option<Box<Departure>>,
 }
 
-/// That a member is leaving or gone.
+/// Details of a member that is leaving, has left or has failed.
 #[derive(Debug)]
 struct Departure {
     status: StatusSince,
-    /// Since when it is to be pruned. If it was leaving then, it has time to go.
+    /// When the member was pruned. A leaving member gets a grace period before removal.
     pruned: Option<Instant>,
 }
 
@@ -91,20 +92,20 @@ impl MemberState {
         self.departure.as_ref()?.pruned
     }
 
-    /// How long it has been leaving or gone.
+    /// Time since the member started leaving, left or failed.
     fn absent_for(&self, now: Instant) -> Duration {
         let since = self.departure.as_ref().map(|it| it.status.since);
         since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since))
     }
 
-    /// Marks it as alive from now on.
+    /// Marks the member as alive.
     fn set_alive(&mut self, now: Instant) {
         self.member.status = MemberStatus::Alive;
         self.alive_since = now;
         self.departure = None;
     }
 
-    /// Marks it as leaving or gone from now on, as the node `from` claims.
+    /// Records that the member is leaving, has left or has failed, as reported by the node `from`.
     fn set_absent(&mut self, since: Instant, from: Option<NodeName>) {
         let status = StatusSince {
             since,
@@ -116,21 +117,21 @@ impl MemberState {
     }
 }
 
-/// What is remembered of a node that is no member.
+/// The latest intent or the tombstone of a non-member.
 ///
-/// Intents are broadcast separately and can overtake gossip's alive messages. The latest one for each node is kept, so that a
-/// member that appears later gets the right status and Lamport time, and so that repeated intents are not rebroadcast
-/// (`recentIntents` in `serf/serf.go`).
+/// Intents are broadcast separately and can overtake alive messages. Buffering the latest intent per node gives a member that
+/// appears later the right status and Lamport time, and keeps duplicate intents from being rebroadcast (`recentIntents` in
+/// `serf/serf.go`).
 #[derive(Debug, Clone, Copy)]
-struct Trace {
+struct BufferedIntent {
     last: Intent,
-    /// The Lamport time of its removal, if it was pruned while it ran, and has not been gone since.
+    /// The Lamport time of the prune, if the node was running then and has not failed or left since.
     pruned_alive: Option<u64>,
     ltime: u64,
     since: Instant,
 }
 
-impl Trace {
+impl BufferedIntent {
     const fn new(since: Instant, last: Intent, ltime: u64) -> Self {
         Self {
             last,
@@ -140,7 +141,7 @@ impl Trace {
         }
     }
 
-    /// Whether the node may still refute that it was removed.
+    /// Whether an intent from the node may still be a refutation of the prune.
     fn may_refute(&self, now: Instant) -> bool {
         self.pruned_alive.is_some() && now < self.since + REFUTES_WITHIN
     }
@@ -152,21 +153,21 @@ pub struct MemberList {
     local: NodeName,
     /// The local node as configured.
     initial: Member,
-    /// Whether the local node wants to leave. Otherwise it refutes leave intents about itself.
+    /// Whether the local node is leaving. If not, it refutes leave intents about itself.
     pub leaves: bool,
     members: BTreeMap<NodeName, MemberState>,
-    /// By the hash of the name, as any machine can invent long names.
-    traces: HashMap<u64, Trace>,
+    /// Keyed by name hash, because spoofed names can be long.
+    traces: HashMap<u64, BufferedIntent>,
     /// [`TRACES_MIN`], or less under a small memory budget.
     traces_min: usize,
     hasher: RandomState,
-    /// The members' Lamport clock.
+    /// The member Lamport clock.
     pub clock: LamportClock,
     /// Number of failed members.
     pub failed: usize,
     /// Number of left members.
     pub left: usize,
-    /// Rises with each change that clients can see.
+    /// Incremented by every change that is visible to clients.
     pub version: u64,
     events: VecDeque<(MemberEvent, Cause)>,
 }
@@ -208,14 +209,14 @@ impl MemberList {
         self.members.get(name).map(|state| &state.member)
     }
 
-    /// Whether a member of this name is alive at this address, and is not the local node.
+    /// Whether `name` is a remote member that is alive at this address.
     pub fn has_living_at(&self, name: &str, addr: IpAddr) -> bool {
         let addr = addr.to_canonical();
         let there = |member: &Member| member.status == MemberStatus::Alive && member.addr == addr;
         *name != *self.local && self.get(name).is_some_and(there)
     }
 
-    /// Whether a member has this name and address, whatever its status is.
+    /// Whether a member of any status has this name and address.
     pub fn has_at(&self, name: &str, addr: SocketAddr) -> bool {
         self.get(name)
             .is_some_and(|member| member.socket_addr() == addr)
@@ -227,12 +228,12 @@ impl MemberList {
         traces.filter(|trace| trace.last == Intent::Prune).count()
     }
 
-    /// Number of nodes that are no members, and of which something is remembered.
+    /// Number of non-members with a buffered intent or a tombstone.
     pub fn traces(&self) -> usize {
         self.traces.len()
     }
 
-    /// Those of the nodes that gossip looks for that have been no members since this node started.
+    /// Filters the reconnect targets in `sought` down to the nodes that have not been members since this node started.
     pub fn missing<'a>(
         &'a self,
         sought: impl Iterator<Item = &'a NodeName>,
@@ -271,12 +272,12 @@ impl MemberList {
         self.count() - self.failed - self.left
     }
 
-    /// Whether there is another active member.
+    /// Whether any remote member is alive.
     pub fn has_company(&self) -> bool {
         self.company().is_some()
     }
 
-    /// Another active member.
+    /// Any remote member that is alive.
     pub fn company(&self) -> Option<&Member> {
         let mut alive = self.with_status(MemberStatus::Alive);
         alive.find(|member| *member.name != *self.local)
@@ -296,19 +297,19 @@ impl MemberList {
         trace.is_some_and(|trace| trace.last == Intent::Prune)
     }
 
-    /// Whether this node was pruned while it ran, and has not been gone since.
+    /// Whether the named node was pruned while running, and has not failed or left since.
     pub fn was_pruned_alive(&self, name: &str) -> bool {
         let trace = self.traces.get(&self.key(name));
         trace.is_some_and(|trace| trace.pruned_alive.is_some())
     }
 
-    /// Whether this node was pruned so recently that it may still refute that.
+    /// Whether the named node was pruned recently enough to still be refuting the prune.
     pub fn may_refute(&self, now: Instant, name: &str) -> bool {
         let trace = self.traces.get(&self.key(name));
         trace.is_some_and(|trace| trace.may_refute(now))
     }
 
-    /// Notes that a pruned node is gone: if it answers later, it is back.
+    /// Records that a pruned node has failed or left, so that a later ack readmits it.
     fn end_run(&mut self, name: &str) {
         let key = self.key(name);
         if let Some(trace) = self.traces.get_mut(&key) {
@@ -316,7 +317,7 @@ impl MemberList {
         }
     }
 
-    /// Handles a node that is new or alive again. Returns whether it is a member: one with a tombstone is not.
+    /// Handles a node that joined or returned. Returns `false` if a tombstone keeps the node out.
     pub fn handle_alive(&mut self, now: Instant, node: Member) -> bool {
         if self.is_pruned(&node.name) {
             return false;
@@ -359,7 +360,7 @@ impl MemberList {
         self.emit(MemberEventKind::Join, member, before, Cause::Moved);
     }
 
-    /// Handles a node that has left or failed, as the node `from` claims.
+    /// Handles a node that has left or failed, as reported by the node `from`.
     pub fn handle_gone(&mut self, now: Instant, name: &str, left: bool, from: Option<NodeName>) {
         let Some(state) = self.members.get_mut(name) else {
             return self.end_run(name);
@@ -378,7 +379,7 @@ impl MemberList {
         self.emit(kind, member, Some(before), Cause::Itself);
     }
 
-    /// Since when a member has its status, and which node claimed it. The reason is not known here.
+    /// When a member entered its status, and which node reported that. The caller fills in the cause.
     pub fn status_since(&self, name: &str) -> Option<StatusSince> {
         let state = self.members.get(name)?;
         let departure = state.departure.as_ref();
@@ -390,7 +391,7 @@ impl MemberList {
         Some(departure.map_or_else(alive, |departure| departure.status.clone()))
     }
 
-    /// Removes a node that gossip has removed.
+    /// Removes a node that the gossip layer has evicted.
     pub fn forget(&mut self, name: &str) {
         if *name != *self.local {
             self.erase(name, Cause::Itself);
@@ -398,18 +399,19 @@ impl MemberList {
         }
     }
 
-    /// Removes the tombstone of a node that has answered, unless it ran all the time. Returns whether there was one.
+    /// Clears the tombstone of a node that has acked a ping, unless the node has been running since the prune. Returns whether a
+    /// tombstone was cleared.
     pub fn remove_tombstone(&mut self, name: &str) -> bool {
         let is_back = self.is_pruned(name) && !self.was_pruned_alive(name);
         let key = self.key(name);
         if is_back && let Some(trace) = self.traces.get_mut(&key) {
-            // Its time stays, as the same command may still come from other nodes.
+            // Keep the Lamport time, because copies of the prune may still arrive from other nodes.
             trace.last = Intent::Join;
         }
         is_back
     }
 
-    /// Handles an intent of a node, or about it from a force-leave.
+    /// Handles an intent that a node sent, or that a force-leave sent on its behalf.
     pub fn handle_intent(
         &mut self,
         now: Instant,
@@ -426,8 +428,8 @@ impl MemberList {
             return self.note_intent(now, name, intent, ltime);
         };
         let refutes = local && intent == Intent::Leave && !self.leaves;
-        // Of a leave and a join with the same time, the join wins: a node's own leave is always later than its join, so this one
-        // belongs to another node. If the first to come won, nodes would disagree.
+        // On a tie, a join beats a leave. A node's own leave is always later than its join, so a tied leave comes from another
+        // node. Breaking ties by arrival order would make nodes disagree.
         let stays = matches!(intent, Intent::Join | Intent::Stay);
         let wins = refutes || stays && state.member.status == MemberStatus::Leaving;
         if ltime < state.status_ltime || ltime == state.status_ltime && !wins {
@@ -443,7 +445,7 @@ impl MemberList {
             return IntentReaction::Removed;
         }
         match (intent, state.member.status) {
-            // It is to be removed, and may only refute that.
+            // The member is being pruned, and this intent may be only a refutation.
             (Intent::Stay, MemberStatus::Leaving) if state.pruned().is_some() => {}
             (Intent::Join | Intent::Stay, MemberStatus::Leaving) => {
                 state.set_alive(now);
@@ -475,8 +477,8 @@ impl MemberList {
         Some(state)
     }
 
-    /// Stores an intent about a node that is no member. If there is no room, it is not new: rebroadcasting an intent that
-    /// can't be remembered would make it circulate forever.
+    /// Buffers an intent about a non-member. If the buffer is full, the intent is ignored, because rebroadcasting an intent
+    /// without remembering it would make it circulate forever.
     fn note_intent(
         &mut self,
         now: Instant,
@@ -487,12 +489,12 @@ impl MemberList {
         let key = self.key(name);
         let has_room = self.has_room();
         let known = self.traces.get(&key);
-        let is_known = |known: &Trace| {
+        let is_known = |known: &BufferedIntent| {
             if let (Intent::Join, Some(pruned)) = (intent, known.pruned_alive) {
-                // What may have been a refutation can be later, and be heard first.
+                // Compare with the prune itself, because a possible refutation may have a later time and arrive first.
                 return ltime < pruned;
             }
-            // As for members, a join wins. A tombstone may have the time of a refutation, which is repeated.
+            // As for members, a join wins a tie. A tombstone may carry the time of a refutation, whose duplicates must not win.
             let wins = match intent {
                 Intent::Join => known.last != Intent::Join,
                 Intent::Stay => known.last == Intent::Leave,
@@ -504,19 +506,23 @@ impl MemberList {
             return IntentReaction::Ignore;
         }
         let trace = match (intent, known) {
-            (Intent::Stay, Some(known)) if known.may_refute(now) => Trace { ltime, ..*known },
-            // A tombstone stays one.
-            (Intent::Leave | Intent::Prune, Some(known)) if known.last == Intent::Prune => Trace {
-                ltime,
-                since: now,
-                pruned_alive: known.pruned_alive.map(|_| ltime),
-                ..*known
-            },
+            (Intent::Stay, Some(known)) if known.may_refute(now) => {
+                BufferedIntent { ltime, ..*known }
+            }
+            // A tombstone remains a tombstone.
+            (Intent::Leave | Intent::Prune, Some(known)) if known.last == Intent::Prune => {
+                BufferedIntent {
+                    ltime,
+                    since: now,
+                    pruned_alive: known.pruned_alive.map(|_| ltime),
+                    ..*known
+                }
+            }
             (Intent::Join | Intent::Stay, _) => {
                 let known = known.map_or(0, |known| known.ltime);
-                Trace::new(now, Intent::Join, ltime.max(known))
+                BufferedIntent::new(now, Intent::Join, ltime.max(known))
             }
-            _ => Trace::new(now, Intent::Leave, ltime),
+            _ => BufferedIntent::new(now, Intent::Leave, ltime),
         };
         self.traces.insert(key, trace);
         IntentReaction::PassOn
@@ -545,7 +551,7 @@ impl MemberList {
         self.emit(MemberEventKind::Join, member, None, Cause::Itself);
     }
 
-    /// Emits an event about a member, which had the status `before`.
+    /// Emits a member event and updates the counts. `before` is the member's previous status.
     fn emit(
         &mut self,
         kind: MemberEventKind,
@@ -567,8 +573,8 @@ impl MemberList {
             .push_back((MemberEvent { kind, members }, cause));
     }
 
-    /// Removes members that have been gone for long, and expired traces. Call it regularly, and in the next turn if it returns that there
-    /// are more.
+    /// Reaps members whose timeout has elapsed, and removes expired traces. Call this periodically. Returns `true` if more
+    /// members may be due, in which case call it again in the next event loop iteration.
     pub fn reap(&mut self, now: Instant, config: &SerfConfig) -> bool {
         let (failed, left) = (config.reconnect_timeout, config.tombstone_timeout);
         let leaving = config.broadcast_timeout + LEAVE_PROPAGATE_DELAY;
@@ -587,7 +593,7 @@ impl MemberList {
                 MemberStatus::Failed => is_over(state, failed),
                 MemberStatus::Left => pruned || is_over(state, left),
                 MemberStatus::Leaving => {
-                    // It is still alive long after its leave intent.
+                    // The member is still alive long after its leave intent.
                     if state.pruned().is_none() && state.absent_for(now) >= LEAVE_MAX {
                         state.set_alive(now);
                         self.version += 1;
@@ -622,7 +628,7 @@ impl MemberList {
         more
     }
 
-    /// Removes a member: now if it is gone, or after a delay if it is leaving.
+    /// Prunes a member: after a delay if it is leaving, and otherwise immediately.
     fn prune(&mut self, now: Instant, name: &str) {
         let Some(state) = self.members.get_mut(name) else {
             return;
@@ -634,7 +640,7 @@ impl MemberList {
         }
     }
 
-    /// Removes a member for good: a tombstone keeps others from bringing it back.
+    /// Removes a pruned member, and leaves a tombstone so that other nodes cannot resurrect it.
     fn remove_pruned(&mut self, now: Instant, name: &str) {
         let Some(state) = self.erase(name, Cause::Forced) else {
             return;
@@ -642,9 +648,9 @@ impl MemberList {
         if self.has_room() {
             let status = state.member.status;
             let is_alive = matches!(status, MemberStatus::Alive | MemberStatus::Leaving);
-            let tombstone = Trace {
+            let tombstone = BufferedIntent {
                 pruned_alive: is_alive.then_some(state.status_ltime),
-                ..Trace::new(now, Intent::Prune, state.status_ltime)
+                ..BufferedIntent::new(now, Intent::Prune, state.status_ltime)
             };
             self.traces.insert(self.key(name), tombstone);
         }

@@ -27,10 +27,10 @@ const OUTAGE_MIN: usize = 2;
 /// Nodes from the snapshot that have not rejoined after this time are logged.
 pub(super) const MISSING_AFTER: Duration = Duration::from_secs(10);
 
-/// The member list, and what follows from its changes.
+/// The member list, and the side effects of its changes.
 pub(super) struct Members {
     pub(super) list: MemberList,
-    /// Whether most members have failed, which was logged.
+    /// Whether an outage of most members has been logged.
     outage: bool,
 }
 
@@ -48,7 +48,7 @@ impl Members {
         self.outage
     }
 
-    /// Handles a node that is new or alive again.
+    /// Handles a node that joined or returned.
     pub(super) fn handle_alive(&mut self, cx: &mut Context, node: Arc<NodeInfo>) {
         let name = node.name.clone();
         if node.socket_addr() == cx.gossip.advertise() && self.list.get(&name).is_none() {
@@ -70,7 +70,7 @@ impl Members {
         }
     }
 
-    /// Makes a removed node a member again, if gossip sees it as alive.
+    /// Readmits a pruned node if the gossip layer considers it alive.
     fn readmit(&mut self, cx: &Context, name: &str) {
         if self.list.get(name).is_none()
             && let Some(node) = cx.gossip.living(name)
@@ -137,7 +137,7 @@ impl Members {
         }
     }
 
-    /// Logs when half of the cluster has failed, and when most of it is back.
+    /// Logs when half of the cluster has failed, and again when most of the cluster has recovered.
     fn watch_for_outage(&mut self) {
         let (failed, present) = (self.list.failed, self.list.present());
         let is_outage = if self.outage {
@@ -161,7 +161,7 @@ impl Members {
         }
     }
 
-    /// Handles an intent of a node, or about it. Returns whether to rebroadcast it.
+    /// Handles a join or leave intent. Returns whether to rebroadcast the intent.
     pub(super) fn handle_intent(
         &mut self,
         cx: &mut Context,
@@ -188,14 +188,14 @@ impl Members {
         true
     }
 
-    /// Handles a node that another one lists as left.
+    /// Handles a node that a peer's state lists as left.
     pub(super) fn handle_left(&mut self, cx: &mut Context, node: &str, ltime: u64) {
         let status = self.list.get(node).map(|member| member.status);
         let ltime = match status {
-            // The node has come back, and gossip tells the other node too. The claim is not rebroadcast, so the live
-            // node could not refute it.
+            // The node has rejoined, which gossip will tell the peer too. The claim is not rebroadcast, so the live node could
+            // not refute it.
             Some(MemberStatus::Alive) if node != cx.config.name => return,
-            // The same as here. A later time would grow with every push/pull.
+            // The status already matches. Incrementing the time would make it grow with every push/pull.
             Some(MemberStatus::Left | MemberStatus::Leaving) => ltime,
             // Later than the current status, so that it takes effect.
             _ => ltime.saturating_add(1),
@@ -203,7 +203,7 @@ impl Members {
         self.handle_intent(cx, node, ltime, Intent::Leave);
     }
 
-    /// Broadcasts the intent to join, or to stay a member if it does not join now.
+    /// Broadcasts a join intent. `joins` distinguishes an actual join from a refutation of a leave.
     pub(super) fn broadcast_join_intent(&mut self, cx: &mut Context, joins: bool) {
         let name = self.list.local_name().clone();
         let join = JoinMessage {
@@ -232,8 +232,8 @@ impl Members {
         }
     }
 
-    /// Logs which of the nodes of the snapshot, `count` in all, are missing.
-    pub(super) fn tell_missing(&self, cx: &Context, count: usize) {
+    /// Logs which of the `count` nodes from the snapshot have not rejoined.
+    pub(super) fn log_missing(&self, cx: &Context, count: usize) {
         let missing = self.missing(cx).count();
         if missing > 0 {
             warn!(
@@ -255,7 +255,7 @@ impl Members {
     }
 }
 
-/// Converts a node of gossip to a member.
+/// Converts a gossip node to an alive member.
 pub(super) const fn alive(node: Arc<NodeInfo>) -> Member {
     Member::new(node, MemberStatus::Alive)
 }
@@ -276,7 +276,7 @@ fn update_reconnect_targets(cx: &mut Context, kind: MemberEventKind, member: &Me
     }
 }
 
-/// Most names in a line.
+/// Maximum number of names in a log line.
 const NAMES_MAX: usize = 8;
 
 /// Lists a few names, with the number of those omitted.
@@ -297,7 +297,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_has_a_few_names_only() {
+    fn long_name_list_is_abbreviated() {
         let names: Vec<String> = (0..10).map(|number| format!("n{number}")).collect();
         let shown = |count: usize| some_names(names.iter().take(count).map(String::as_str));
         assert_eq!(shown(0), "");

@@ -32,10 +32,10 @@ pub use internal::{ConflictResponse, NodeKeyRequest, NodeKeyResponse};
 pub use outcome::Reporting;
 pub use sync::{PushPullMessage, StateItem, StateReader, Times};
 
-/// Most filters of a query: one for names, and one for each tag of a node with as many as possible.
+/// Maximum number of filters in a query: one for node names, plus one per tag of a node with the most tags possible.
 pub const FILTERS_MAX: usize = 128;
 
-/// A message that nodes send each other. Other types are payloads, or parts of a push/pull.
+/// A top-level message between nodes. The other message types are query payloads or part of a push/pull.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message<'a> {
     /// An intent to leave, or a force-leave.
@@ -46,17 +46,18 @@ pub enum Message<'a> {
     UserEvent(UserEventMessage<'a>),
     /// A query.
     Query(QueryMessage<'a>),
-    /// An answer or acknowledgement of a query.
+    /// A query response or ack.
     QueryResponse(QueryResponseMessage<'a>),
     /// A message to forward to another node.
     Relay(RelayMessage<'a>),
 }
 
 impl<'a> Message<'a> {
-    /// Decodes a message, type byte included, and checks all that is in it: other agents would read bytes that are
-    /// missing.
+    /// Decodes a message, including its type byte, and validates all nested data, because Serf agents would read past the end of
+    /// truncated data.
     ///
-    /// # Errors [`DecodeError`].
+    /// # Errors
+    /// [`DecodeError`].
     pub fn decode(bytes: &'a [u8]) -> Result<Self, DecodeError> {
         Ok(match *bytes.first().ok_or(DecodeError::Empty)? {
             LeaveMessage::TYPE => Self::Leave(LeaveMessage::decode(bytes)?),
@@ -81,7 +82,7 @@ impl<'a> Message<'a> {
     }
 }
 
-/// Flag of a query that requests acknowledgements, and of an acknowledgement.
+/// Set on a query that requests acks, and on an ack.
 pub const FLAG_ACK: u32 = 1;
 /// Flag of a query that must not be rebroadcast.
 pub const FLAG_NO_BROADCAST: u32 = 2;
@@ -98,7 +99,7 @@ pub enum DecodeError {
     /// The body is not MsgPack, or has fields of the wrong type.
     #[error("malformed message: {0}")]
     Malformed(#[from] rmp_serde::decode::Error),
-    /// The filter of a query is no list of names.
+    /// A node filter is not a list of names.
     #[error("malformed list of names")]
     Names,
     /// The header of a relayed message is invalid or incomplete.
@@ -118,7 +119,7 @@ fn body(bytes: &[u8], expected: u8) -> Result<&[u8], DecodeError> {
     Ok(body)
 }
 
-/// Gives messages their type byte (`messageType` in `serf/messages.go`), and the functions that write and read them with it.
+/// Assigns each message its type byte (`messageType` in `serf/messages.go`), and generates `encode` and `decode`.
 macro_rules! messages {
     ($($message:ty: $type:literal;)*) => {$(
         impl<'a> $message {
@@ -153,7 +154,7 @@ fn text<'de: 'a, 'a, D: Deserializer<'de>>(deserializer: D) -> Result<Cow<'a, st
     Text::deserialize(deserializer).map(|text| text.0)
 }
 
-/// Decodes the name of a node, which must not be longer than names can be.
+/// Decodes a node name and enforces its length limit.
 fn node_name<'de: 'a, 'a, D: Deserializer<'de>>(deserializer: D) -> Result<Cow<'a, str>, D::Error> {
     let name = text(deserializer)?;
     let length = lossless::bytes_len(&name);
@@ -169,7 +170,7 @@ const fn is_absent(extensions: &Extensions<'_>) -> bool {
     !extensions.is_present()
 }
 
-/// A field of bytes, which is nil if there are none.
+/// Serde adapter for a byte string that is encoded as nil when empty.
 mod payload {
     pub(super) use super::or_zero as deserialize;
     use super::{Bytes, Serialize as _, Serializer};
@@ -179,7 +180,7 @@ mod payload {
     }
 }
 
-/// An address of 4 or 16 bytes.
+/// Serde adapter for an IP address of 4 or 16 bytes.
 mod ip {
     use super::{Deserializer, IpAddr, Serializer, or_zero};
     use serde::de::Error as _;
@@ -209,7 +210,7 @@ mod ip {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct JoinMessage<'a> {
-    /// Lamport time of the members' clock.
+    /// Time of the member Lamport clock.
     #[serde(rename = "LTime", deserialize_with = "or_zero")]
     pub ltime: u64,
     /// Name of the node.
@@ -251,16 +252,16 @@ impl JoinMessage<'_> {
     }
 }
 
-/// What a node wants, or another one wants of it.
+/// The requested membership change in a join or leave message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Intent {
-    /// To join.
+    /// Join the cluster.
     Join,
-    /// To be a member: it joins, or refutes an intent to leave. Serf's agents say the same for both.
+    /// Remain a member: either a join or a refutation of a leave. Serf agents do not distinguish the two.
     Stay,
-    /// To leave.
+    /// Leave the cluster.
     Leave,
-    /// To be removed from the list as well. For a node that is no member, this is the tombstone of a removed one.
+    /// Leave and be removed from the member list. For a non-member, this marks a tombstone.
     Prune,
 }
 
@@ -268,7 +269,7 @@ pub enum Intent {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LeaveMessage<'a> {
-    /// Lamport time of the members' clock.
+    /// Time of the member Lamport clock.
     #[serde(rename = "LTime", deserialize_with = "or_zero")]
     pub ltime: u64,
     /// Name of the node.
@@ -320,7 +321,8 @@ impl<'a> UserEventMessage<'a> {
         lossless::bytes_len(&self.name) + self.payload.len()
     }
 
-    /// Appends the message, type byte included. This is done by hand, as a node may send thousands a second.
+    /// Appends the message, including its type byte. Hand-written for speed, because a node may send thousands of events per
+    /// second.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(Self::TYPE);
         let mut writer = RawWriter(out);
@@ -364,7 +366,7 @@ impl From<&UserEventMessage<'_>> for UserEvent {
 /// A query.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueryMessage<'a> {
-    /// Address for answers.
+    /// The address for responses.
     #[serde(rename = "Addr", with = "ip")]
     pub addr: IpAddr,
     /// Encoded [`Filter`]s.
@@ -385,13 +387,13 @@ pub struct QueryMessage<'a> {
     /// Payload of the query.
     #[serde(rename = "Payload", borrow, default, with = "payload")]
     pub payload: &'a [u8],
-    /// Port for answers.
+    /// The port for responses.
     #[serde(rename = "Port", default, deserialize_with = "or_zero")]
     pub port: u16,
-    /// Number of other nodes that relay each answer.
+    /// Number of other nodes that relay each response.
     #[serde(rename = "RelayFactor", default, deserialize_with = "or_zero")]
     pub relay_factor: u8,
-    /// Name of the node that asks.
+    /// Name of the querying node.
     #[serde(rename = "SourceNode", borrow, default, deserialize_with = "node_name")]
     pub source_node: Cow<'a, str>,
     /// Timeout in nanoseconds.
@@ -402,7 +404,7 @@ pub struct QueryMessage<'a> {
     pub extensions: Extensions<'a>,
 }
 
-/// A list of byte strings, which is nil if there are none.
+/// Serde adapter for a list of byte strings that is encoded as nil when empty.
 mod filters {
     use serde::de::{Error, SeqAccess, Visitor};
 
@@ -447,14 +449,14 @@ mod filters {
     }
 }
 
-/// Decodes a duration as Go encodes it, with a sign, in nanoseconds.
+/// Decodes a Go duration, which is a signed number of nanoseconds. Negative values become 0.
 fn nanoseconds<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
     let signed: i64 = or_zero(deserializer)?;
     Ok(u64::try_from(signed).unwrap_or(0))
 }
 
 impl QueryMessage<'_> {
-    /// What identifies this query.
+    /// The query's identifier.
     pub const fn query(&self) -> QueryId {
         QueryId {
             ltime: self.ltime,
@@ -474,14 +476,14 @@ impl QueryMessage<'_> {
     }
 }
 
-/// An answer or acknowledgement of a query.
+/// A query response or ack.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct QueryResponseMessage<'a> {
-    /// [`FLAG_ACK`] for an acknowledgement.
+    /// [`FLAG_ACK`] for an ack.
     #[serde(rename = "Flags", deserialize_with = "or_zero")]
     pub flags: u32,
-    /// Name of the node that answers.
+    /// Name of the responding node.
     #[serde(rename = "From", borrow, deserialize_with = "node_name")]
     pub from: Cow<'a, str>,
     /// ID of the query.
@@ -490,7 +492,7 @@ pub struct QueryResponseMessage<'a> {
     /// Lamport time of the query.
     #[serde(rename = "LTime", deserialize_with = "or_zero")]
     pub ltime: u64,
-    /// The answer.
+    /// The response payload.
     #[serde(rename = "Payload", borrow, with = "payload")]
     pub payload: &'a [u8],
     /// Present in every reply of a serfling agent to a query that requests outcomes. See [`outcome`](Self::outcome).
@@ -499,7 +501,7 @@ pub struct QueryResponseMessage<'a> {
 }
 
 impl<'a> QueryResponseMessage<'a> {
-    /// Creates the answer or acknowledgement of a node.
+    /// Creates a response or ack from the node `from`.
     pub fn new(from: &'a str, query: QueryId, flags: u32, payload: &'a [u8]) -> Self {
         Self {
             flags,
@@ -521,7 +523,7 @@ impl<'a> QueryResponseMessage<'a> {
 
     /// Length of the encoded message in bytes.
     pub fn encoded_bytes(&self) -> usize {
-        // There may be a key in it.
+        // The payload may contain an encryption key.
         let mut encoded = Zeroizing::new(Vec::new());
         self.encode(&mut encoded);
         encoded.len()
@@ -531,9 +533,9 @@ impl<'a> QueryResponseMessage<'a> {
 /// A query filter. A node must pass all filters of a query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Filter<'a> {
-    /// Passes nodes with these names. As there can be thousands, they are not converted to text.
+    /// Matches nodes with these names. The names stay raw bytes, because there can be thousands.
     Nodes(Vec<&'a [u8]>),
-    /// Passes nodes whose tag matches an expression.
+    /// Matches nodes whose tag value matches a regular expression.
     Tag(TagFilter<'a>),
 }
 
@@ -544,7 +546,7 @@ pub struct TagFilter<'a> {
     /// A regular expression, not anchored.
     #[serde(rename = "Expr", borrow, deserialize_with = "text")]
     pub expression: Cow<'a, str>,
-    /// Key of the tag.
+    /// The tag name.
     #[serde(rename = "Tag", borrow, deserialize_with = "text")]
     pub tag: Cow<'a, str>,
 }
@@ -563,7 +565,7 @@ impl<'a> Filter<'a> {
     }
 }
 
-/// Reads a list of texts, or nil.
+/// Reads an array of strings, or nil.
 fn names(list: &[u8]) -> Option<Vec<&[u8]>> {
     let &marker = list.first()?;
     if !matches!(marker, 0x90..=0x9f | 0xdc | 0xdd | 0xc0) {
@@ -580,7 +582,7 @@ fn names(list: &[u8]) -> Option<Vec<&[u8]>> {
     Some(names)
 }
 
-/// Encodes a filter for names of nodes.
+/// Encodes a node name filter.
 pub fn encode_node_filter(nodes: &[String]) -> Vec<u8> {
     let mut out = vec![0];
     msgpack::write_raw(&mut out, nodes);
@@ -599,9 +601,9 @@ pub fn encode_tag_filter(tag: &str, expression: &str) -> Vec<u8> {
 /// A message to forward to another node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RelayMessage<'a> {
-    /// Address of that node.
+    /// The destination address.
     pub to: SocketAddr,
-    /// Name of that node.
+    /// The destination node's name.
     pub name: Cow<'a, str>,
     /// The message, type byte included.
     pub message: &'a [u8],

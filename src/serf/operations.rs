@@ -1,7 +1,7 @@
-//! Operations that need the cluster: joins, leave, force-leave and new tags.
+//! Operations that involve the cluster: join, leave, force-leave and tag changes.
 //!
-//! Those that broadcast something end when that was retransmitted often enough, or after a timeout that grows with the cluster.
-//! Source: hashicorp/serf, `serf/serf.go` (`Join`, `Leave`, `forceLeave`, `SetTags`).
+//! An operation that broadcasts a message completes when the broadcast reaches its retransmit limit, or after a timeout that
+//! scales with the cluster size. Source: hashicorp/serf, `serf/serf.go` (`Join`, `Leave`, `forceLeave`, `SetTags`).
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -21,7 +21,7 @@ use crate::gossip::{JoinFor, Queue};
 use crate::model::{ClusterError, JoinFailures, MemberStatus, OperationId, Outcome, Tags};
 use crate::util::timer_wheel::TimerKey;
 
-/// Whether this node is a member.
+/// The local node's leave state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Leave {
     #[default]
@@ -30,29 +30,29 @@ enum Leave {
     Left,
 }
 
-/// What follows when a broadcast has ended. This node's own leave takes four steps.
+/// The step that an operation is waiting for. A graceful leave passes through the first five variants in order.
 #[derive(Debug)]
 enum WaitingOperation {
-    /// The accepted events were sent: the leave intent follows.
+    /// Sending the accepted events. The leave intent follows.
     Flush(OperationId),
-    /// Its intent was broadcast: gossip leaves next.
+    /// Broadcasting the leave intent. The gossip-level leave follows.
     LeaveIntent(OperationId),
-    /// Gossip has left. The broadcast still needs time to propagate.
+    /// Broadcasting the gossip-level leave.
     Leave(OperationId),
-    /// Others have heard of it.
+    /// Waiting for the leave to propagate.
     Left(OperationId),
-    /// No other member has confirmed this node's last events yet.
+    /// Waiting for another member to confirm this node's last events.
     Handover(OperationId),
-    /// These operations end, with this error if the broadcast took too long.
+    /// Broadcasting on behalf of these operations, which fail with this error on a timeout.
     Done(Vec<OperationId>, ClusterError),
 }
 
 /// The operations in progress.
 #[derive(Debug, Default)]
 pub(super) struct Operations {
-    /// Joins by gossip's numbers: the operation that waits for each, and whether it wants old events.
+    /// Joins by gossip join ID, each with the waiting operation and its replay flag.
     joins: HashMap<u64, (OperationId, bool)>,
-    /// Whether this node has broadcast its intent to join. One that returns does so too when another node has found it.
+    /// Whether no join intent is outstanding. A node that restarts from a snapshot owes one, even if a peer makes contact first.
     announced: bool,
     /// Whether the latest join began without any peer, and no peer's state has been merged since.
     awaits_cluster: bool,
@@ -65,13 +65,13 @@ pub(super) struct Operations {
     handover: Option<BroadcastToken>,
     /// Operations that wait for a broadcast.
     waits: HashMap<BroadcastToken, (TimerKey, WaitingOperation)>,
-    /// Number of these so far.
+    /// Number of waits so far, which generates the tokens.
     waited: u64,
 }
 
 /// Joins.
 impl Operations {
-    /// `returns`: the node knows others from before.
+    /// `returns` is set if the snapshot lists other nodes.
     pub(super) fn new(returns: bool) -> Self {
         Self {
             announced: !returns,
@@ -121,7 +121,7 @@ impl Operations {
         self.joins.insert(join, (operation_id, replay));
     }
 
-    /// Cancels the join of an operation, if it is one.
+    /// Cancels an operation if it is a join.
     pub(super) fn cancel_join(&mut self, cx: &mut Context, operation_id: OperationId) {
         let joins = self.joins.extract_if(|_, (of, _)| *of == operation_id);
         for (join, _) in joins {
@@ -129,13 +129,13 @@ impl Operations {
         }
     }
 
-    /// Whether this node joins a cluster, and wants none of its old events. A node that returns from a snapshot wants the events
-    /// that it has missed, even if its cluster has reaped it.
+    /// Whether a join without replay is in progress. A node that restarts from a snapshot still wants the events that it missed,
+    /// even if the cluster has reaped it.
     pub(super) fn skips_events(&self) -> bool {
         self.announced && self.joins.values().any(|(_, replay)| !replay)
     }
 
-    /// Handles that another node's state is merged.
+    /// Handles the completed merge of a peer's state.
     pub(super) fn handle_merged(&mut self, cx: &mut Context, members: &mut Members) {
         self.awaits_cluster &= cx.gossip.present() == 1;
         if !self.announced {
@@ -143,7 +143,7 @@ impl Operations {
         }
     }
 
-    /// Tells all that this node is a member, whatever was said of it before.
+    /// Broadcasts a join intent, which overrides any earlier intent about this node.
     fn announce(&mut self, cx: &mut Context, members: &mut Members) {
         self.announced = true;
         if self.leave == Leave::Alive {
@@ -151,7 +151,7 @@ impl Operations {
         }
     }
 
-    /// Handles the end of a join; `count` nodes have answered.
+    /// Handles a completed join. `count` is the number of nodes that responded.
     pub(super) fn handle_joined(
         &mut self,
         cx: &mut Context,
@@ -161,7 +161,7 @@ impl Operations {
         if count > 0 {
             self.announce(cx, members);
         }
-        // No client waits for gossip's own joins.
+        // No client waits for a join that the gossip layer started itself.
         let Some((operation_id, _)) = self.joins.remove(&join) else {
             return;
         };
@@ -173,7 +173,7 @@ impl Operations {
 
 /// Operations that wait for a broadcast.
 impl Operations {
-    /// Resumes an operation at this time, or earlier, when the broadcast with the returned token ends.
+    /// Suspends an operation until the broadcast with the returned token completes, or until `deadline`.
     fn continue_by(
         &mut self,
         cx: &mut Context,
@@ -187,8 +187,8 @@ impl Operations {
         token
     }
 
-    /// Queues a broadcast with `send`, and resumes the operation when it has ended. If there are no other members, it
-    /// continues at once.
+    /// Queues a broadcast with `send`, and resumes the operation when the broadcast completes. Without other members, the
+    /// operation resumes immediately.
     fn wait_for_broadcast(
         &mut self,
         cx: &mut Context,
@@ -204,7 +204,7 @@ impl Operations {
         }
     }
 
-    /// Handles the end of a broadcast, or its timeout, if an operation still waits for it.
+    /// Resumes the operation, if any, that waits for a broadcast. `heard` is false on a timeout.
     pub(super) fn handle_broadcast(
         &mut self,
         cx: &mut Context,
@@ -256,7 +256,7 @@ impl Operations {
             WaitingOperation::Left(operation_id) | WaitingOperation::Handover(operation_id) => {
                 self.warn_of_unconfirmed_events();
                 self.leave = Leave::Left;
-                cx.outputs.end_gathering(cx.now);
+                cx.outputs.stop_coalescing(cx.now);
                 cx.outputs.complete(operation_id, Outcome::Left);
             }
             WaitingOperation::Done(operation_ids, error) => {
@@ -268,7 +268,7 @@ impl Operations {
         }
     }
 
-    /// Handles whether the leave has to wait for another member to confirm this node's last events.
+    /// Updates whether the leave must wait for another member to confirm this node's last events.
     pub(super) fn handle_handover(
         &mut self,
         cx: &mut Context,
@@ -337,7 +337,7 @@ impl Operations {
         self.intend_leave(cx, members, &name, false, then);
     }
 
-    /// Applies a leave intent for this node or another one, and broadcasts it, before others, as a caller waits for it.
+    /// Applies a leave intent for the local node or another node. The intent is sent directly, because a caller is waiting.
     fn intend_leave(
         &mut self,
         cx: &mut Context,
@@ -351,7 +351,7 @@ impl Operations {
             node: Cow::Borrowed(node),
             prune,
         };
-        // The node may be the only company, and has to hear it to refute it.
+        // Check before applying the intent: the target may be the only peer, and must receive the intent to refute it.
         let has_company = members.list.has_company();
         members.handle_intent(cx, node, leave.ltime, leave.intent());
         self.wait_for_broadcast(cx, members, then, |cx, token| {
@@ -405,7 +405,7 @@ impl Operations {
         }
     }
 
-    /// Applies new tags. The operations end when the broadcast does.
+    /// Applies new tags. The operations complete when the broadcast does.
     pub(super) fn set_tags(
         &mut self,
         cx: &mut Context,

@@ -1,4 +1,4 @@
-//! Outputs for the owner, in order: events, which can be coalesced, and results of operations.
+//! The owner's output queue: events, optionally coalesced, and the results of operations.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -12,11 +12,11 @@ use crate::util::queue;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct EventTally {
-    /// Members by what happened to them, in the order of [`MemberEventKind::ALL`], this node included.
+    /// Member events by kind, in the order of [`MemberEventKind::ALL`]. Includes events about the local node.
     pub members: [u64; MemberEventKind::ALL.len()],
     /// User events.
     pub events: u64,
-    /// Queries that this node can answer.
+    /// Received queries that matched this node.
     pub queries: u64,
 }
 
@@ -24,7 +24,7 @@ pub struct EventTally {
 #[derive(Debug)]
 pub(crate) struct Outputs {
     queue: VecDeque<Output>,
-    /// Coalesces bursts of events; `None` to emit each at once.
+    /// Coalesces bursts of events; `None` emits each event immediately.
     coalescer: Option<Coalescer>,
     /// Number of events so far, by kind.
     pub(crate) tally: EventTally,
@@ -62,7 +62,7 @@ impl Outputs {
         }
     }
 
-    /// Calls a function of the coalescer, if there is one, and emits the events that are ready then.
+    /// Runs `act` on the coalescer, if any, and queues the events that become ready.
     fn coalesce(&mut self, act: impl FnOnce(&mut Coalescer)) {
         if let Some(coalescer) = &mut self.coalescer {
             act(coalescer);
@@ -97,7 +97,7 @@ impl Outputs {
     }
 
     /// Emits all coalesced events and stops coalescing, because the node is about to exit.
-    pub(crate) fn end_gathering(&mut self, now: Instant) {
+    pub(crate) fn stop_coalescing(&mut self, now: Instant) {
         self.coalesce(|coalescer| coalescer.end_now(now));
         self.coalescer = None;
     }

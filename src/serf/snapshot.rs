@@ -43,7 +43,7 @@ pub const COMPACT_BYTES_MIN: u64 = 128 * 1024;
 /// Longer lines are invalid: the longest name that fits into a gossip packet is far shorter.
 const LINE_BYTES_MAX: usize = 4096;
 
-/// A change of the file.
+/// An operation on the snapshot file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SnapshotCommand {
     /// Append these lines.
@@ -111,7 +111,7 @@ pub struct Clocks {
     pub query: u64,
     /// The highest event time that the node has witnessed, even if it never received that event.
     pub event_passed: u64,
-    /// The same for queries.
+    /// The last time that the query clock has passed, even if no query with that time was received.
     pub query_passed: u64,
 }
 
@@ -142,7 +142,7 @@ pub struct SavedCursor {
 /// The content of a snapshot.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Recovered {
-    /// Nodes that were alive, this one included.
+    /// Nodes that were alive, including the local node.
     pub alive: BTreeMap<NodeName, SocketAddr>,
     /// Nodes that had failed.
     pub failed: BTreeMap<NodeName, SocketAddr>,
@@ -154,12 +154,12 @@ pub struct Recovered {
     pub horizon: Option<u64>,
     /// The event clock with which `cursors` are up to date.
     cursor_clock: u64,
-    /// Number of other nodes that were alive when this node left its cluster for good, if it has found none since.
+    /// Number of other nodes that were alive when this node left, unless this node has joined a cluster since.
     pub left_behind: usize,
 }
 
 impl Recovered {
-    /// All nodes except the one with this name. Those that were alive come first.
+    /// All nodes except `name`, with alive nodes first.
     pub(super) fn others(&self, name: &str) -> Vec<(NodeName, SocketAddr)> {
         let nodes = self.alive.iter().chain(&self.failed);
         let others = nodes.filter(|(other, _)| ***other != *name);
@@ -225,7 +225,7 @@ impl Recovered {
         Some(())
     }
 
-    /// Names can contain spaces, addresses can't.
+    /// Splits at the last space, because names can contain spaces but addresses cannot.
     fn apply_node(&mut self, value: &str, alive: bool) -> bool {
         let node = value.rsplit_once(' ');
         let node = node.filter(|(name, _)| !name.contains('\0'));
@@ -249,7 +249,7 @@ pub struct Snapshot {
     after_leave: AfterLeave,
     leaving: bool,
     last_run: LastRun,
-    /// The mark of this run.
+    /// The latest marker of this run.
     mark: Option<&'static str>,
     known: Recovered,
     clocks_written: Clocks,
@@ -264,7 +264,7 @@ pub struct Snapshot {
     broken: bool,
     file_bytes: u64,
     compact_bytes: u64,
-    /// Whether it is time to write what has changed.
+    /// Whether pending changes are due to be written.
     due: bool,
     /// Whether a sync follows the next write.
     sync: bool,
@@ -287,7 +287,7 @@ impl Snapshot {
                     .is_some_and(|line| known.apply(&lossless::from_bytes(line), after_leave));
             unreadable += usize::from(!understood || zeros > 0);
         }
-        // One of them is this node.
+        // One of the entries is the local node.
         if known.alive.len() > 1 {
             known.left_behind = 0;
         }
@@ -352,7 +352,7 @@ impl Snapshot {
         self.write_line(mark);
     }
 
-    /// Records a change of members. Nothing is recorded after a leave.
+    /// Records a member event. Nothing is recorded after a leave.
     pub fn handle_members(&mut self, now: Instant, event: &MemberEvent) {
         self.record(now, |snapshot| snapshot.record_members(event));
     }
@@ -402,7 +402,7 @@ impl Snapshot {
         self.record_progress(now, |snapshot| snapshot.known.horizon = Some(horizon));
     }
 
-    /// Makes a change and schedules its write, unless this node leaves.
+    /// Applies a change and schedules a write, unless this node is leaving.
     fn record(&mut self, now: Instant, change: impl FnOnce(&mut Self)) {
         if !self.leaving {
             self.record_progress(now, change);
@@ -461,7 +461,7 @@ impl Snapshot {
         self.flush_at
     }
 
-    /// Returns the next change of the file. Poll it after each `handle_…` and [`flush`](Self::flush).
+    /// Returns the next file operation. Poll this after each `handle_…` method and after [`flush`](Self::flush).
     pub fn poll_command(&mut self) -> Option<SnapshotCommand> {
         let mut command = None;
         if std::mem::take(&mut self.due) {
@@ -485,8 +485,8 @@ impl Snapshot {
         self.due || self.sync
     }
 
-    /// Handles a failure of the last polled command. Nothing is lost, because the file is replaced: at once if the
-    /// failed command was not a replacement or a [`flush`](Self::flush) is waiting, otherwise later.
+    /// Handles a failure of the last polled command. Nothing is lost, because the whole file is rewritten. The rewrite is
+    /// immediate, unless the failed command was itself a rewrite and no [`flush`](Self::flush) is pending.
     pub fn handle_write_error(&mut self, now: Instant) {
         self.due = std::mem::take(&mut self.sync) || !self.replacing;
         self.flush_at = (!self.due).then_some(now + RETRY_INTERVAL);
@@ -525,7 +525,7 @@ impl Snapshot {
         if self.broken {
             return;
         }
-        // Writing to a string can't fail, here and below.
+        // Writing to a `String` cannot fail, here and below.
         let _ = writeln!(self.pending, "{line}");
         if self.pending.len() as u64 > self.compact_bytes {
             self.pending = String::new();

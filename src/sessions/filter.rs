@@ -1,6 +1,6 @@
-//! Which members a list shows: filters by name, status and tags, as in `members-filtered`, and what HTTP's lists need.
+//! Member filters: by name, status and tags as in `members-filtered`, plus the extra conditions used by the HTTP API.
 //!
-//! A [`Budget`] bounds the cost of a request's filters.
+//! A [`Budget`] bounds the cost of each request's filters.
 
 use crate::cluster::Cluster;
 use crate::model::Member;
@@ -10,18 +10,18 @@ use crate::wire::rpc::MembersFilteredRequest;
 /// Cost of checking a member's tag, in steps.
 const STEPS_PER_TAG: usize = 2;
 
-/// Why a filter was refused.
+/// The reason a filter was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum FilterError {
-    /// The expressions are invalid or too large. Clients know the text before the reason.
+    /// A regular expression is invalid or too large. Clients match on the message prefix.
     #[error("Failed to compile regex: {0}")]
     Compile(#[from] ExpressionError),
-    /// There are too many members for expressions this expensive.
+    /// Matching these regular expressions against all members exceeded the budget.
     #[error("Failed to filter members: {0}")]
     OverBudget(#[from] OverBudget),
 }
 
-/// What a member must have to be shown.
+/// A condition that a member must satisfy.
 #[derive(Debug)]
 enum Condition {
     Coordinate,
@@ -32,12 +32,12 @@ enum Condition {
     Name(Expression),
 }
 
-/// The port in a member's tag. Without this tag it is the text itself.
+/// Parses the member's `tag` as a port. If the member has no such tag, parses `tag` itself.
 pub(crate) fn port_of(member: &Member, tag: &str) -> Option<u16> {
     member.tags.get(tag).unwrap_or(tag).parse().ok()
 }
 
-/// Selects members. Each must meet all conditions.
+/// Selects the members that satisfy all conditions.
 #[derive(Debug)]
 pub(crate) struct MemberFilter {
     conditions: Vec<Condition>,
@@ -62,7 +62,7 @@ impl MemberFilter {
         for (tag, pattern) in request.tags.iter() {
             conditions.push(Condition::Tag((**tag).into(), compile(pattern)?));
         }
-        // For tags an empty expression means an empty or missing tag, for the others any.
+        // An empty tag pattern matches an empty or missing tag, whereas an empty status or name pattern matches anything.
         if !request.status.is_empty() {
             conditions.push(Condition::Status(compile(&request.status)?));
         }
@@ -79,7 +79,7 @@ impl MemberFilter {
 
     /// Selects only members with a [port](port_of).
     pub(crate) fn and_port(mut self, tag: &str) -> Self {
-        // The cheapest comes first.
+        // Check the cheapest condition first.
         self.conditions.insert(0, Condition::Port(tag.into()));
         self
     }

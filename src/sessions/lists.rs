@@ -1,38 +1,38 @@
-//! Answers that list members, for clients of every protocol.
+//! Streaming member list responses for all client protocols.
 //!
-//! In a large cluster such an answer has megabytes. No turn makes it in one piece, and no client holds it as a whole:
+//! In a large cluster, a member list can be several megabytes. It is therefore never encoded in a single event loop iteration or
+//! buffered whole for a single client:
 //!
 //! ```text
-//! members of that moment --MemberFilter--> those to show --write--> parts --protocol--> outboxes of clients
+//! member snapshot --MemberFilter--> selected members --write--> parts --protocol--> client outboxes
 //! ```
 //!
-//! - A list waits until there is memory for it. Then the client gets the next [`Part`] when it has taken those before, there
-//!   is memory for it, and its share of the turn lasts. Requests of others are served in between.
-//! - The members are those of the moment at which the list begins, and share the cluster's memory. Whatever changes
-//!   meanwhile, none is missing or listed twice.
-//! - Clients that ask the same while no member changes get the same parts. A part can be made again, so there is a limit for
-//!   those that are kept.
+//! - A list does not start until memory is available. The client then gets the next [`Part`] once it has read the previous
+//!   parts, as long as there is memory and its time slice has not expired. Other clients are served in between.
+//! - The list is a snapshot taken when the response starts, and shares member data with the cluster. Concurrent changes never
+//!   cause a member to be omitted or listed twice.
+//! - Identical requests share cached parts until a member changes. Parts can be regenerated, so the cache has a size limit.
 //!
-//! A protocol first asks [`Sessions::must_wait_to_list`]. It begins with [`Sessions::begin_list`], then and whenever the client is
-//! scheduled it asks for the [next part](Sessions::next_part) until there is none.
+//! A protocol first calls [`Sessions::must_wait_to_list`], then [`Sessions::begin_list`]. After that, and whenever the client is
+//! scheduled, it requests the [next part](Sessions::next_part) until none is returned.
 
 mod answers;
 
 use std::collections::HashMap;
 use std::time::Instant;
 
-use self::answers::{Answers, Reading, Selection};
+use self::answers::{ListCache, ListCursor, Selection};
 use super::Sessions;
 use super::connections::{OUTBOX_HIGH_WATER_BYTES, Part, Pause, RequestId, SessionId};
 use super::filter::{FilterError, MemberFilter};
 use crate::cluster::Cluster;
 use crate::model::Member;
-use crate::util::work::{CLIENT_SHARE, Share};
+use crate::util::work::{CLIENT_SLICE, TimeSlice};
 
-/// Length at which a part is complete, in bytes.
+/// Target size of a part, in bytes.
 const PART_BYTES: usize = 64 * 1024;
 
-/// Writes members from this place on until the part is complete. Returns where the next one begins.
+/// Encodes members starting at index `from` until the part is full. Returns the index at which the next part starts.
 pub(crate) fn write_members(
     members: &[Member],
     from: usize,
@@ -48,46 +48,46 @@ pub(crate) fn write_members(
     members.len()
 }
 
-/// What a client is sent next.
+/// The next part of a list to send to a client.
 pub(crate) struct ListPart {
     pub(crate) bytes: Part,
     pub(crate) is_first: bool,
     pub(crate) is_last: bool,
 }
 
-/// A client that is being sent a list.
+/// A client that is receiving a list.
 struct Reader {
     asker: RequestId,
     progress: Progress,
-    /// The client's share of the turn, once it has begun.
-    share: Option<Share>,
+    /// The client's time slice in the current event loop iteration, once started.
+    share: Option<TimeSlice>,
 }
 
-/// How far a client's list is.
+/// The current phase of a client's list.
 enum Progress {
-    /// Members are being selected.
+    /// Members are being filtered.
     Selecting(Box<Selection>),
-    /// It is being sent.
-    Reading(Reading),
+    /// Parts are being sent.
+    ListCursor(ListCursor),
 }
 
-/// All lists, and the clients that are being sent them.
+/// Cached lists and the clients that are receiving them.
 #[derive(Default)]
 pub(crate) struct Lists {
-    pub(crate) answers: Answers,
+    pub(crate) answers: ListCache,
     readers: HashMap<SessionId, Reader>,
 }
 
 impl Lists {
-    /// The request for which a client is being sent a list.
+    /// Returns the request for which a client is receiving a list.
     pub(crate) fn asker(&self, id: SessionId) -> Option<RequestId> {
         self.readers.get(&id).map(|reader| reader.asker)
     }
 
-    /// Ends a client's list.
+    /// Abandons a client's list.
     pub(crate) fn leave(&mut self, now: Instant, id: SessionId) {
         if let Some(reader) = self.readers.remove(&id)
-            && let Progress::Reading(reading) = reader.progress
+            && let Progress::ListCursor(reading) = reader.progress
         {
             self.answers.close(now, &reading);
         }
@@ -95,8 +95,10 @@ impl Lists {
 }
 
 impl Sessions {
-    /// Whether a client's request has to wait because there is no memory for its list. It is to be handled again when the
-    /// client is scheduled. `asked` identifies the list, and `selects` tells whether it shows some members only.
+    /// Pauses the client and returns `true` if there is not enough memory for its list. The request must then be retried when
+    /// the client is next scheduled.
+    ///
+    /// `asked` is the list's cache key, and `selects` is whether the list is filtered.
     pub(crate) fn must_wait_to_list<C: Cluster>(
         &mut self,
         cluster: &C,
@@ -112,7 +114,8 @@ impl Sessions {
         must_wait
     }
 
-    /// Begins a list of the members that match, or of all. The client's later requests wait until all is sent.
+    /// Starts a list of the members that match `filter`, or of all members. The client's subsequent requests wait until the
+    /// whole list has been sent.
     pub(crate) fn begin_list(
         &mut self,
         cluster: &dyn Cluster,
@@ -129,11 +132,11 @@ impl Sessions {
         self.lists.readers.insert(asker.session, reader);
     }
 
-    /// The next part of a client's list, or why there is none. Ask until it is `None`: the client has all, or is scheduled when
-    /// there is more for it.
+    /// Returns the next part of a client's list, or a filter error. Call this until it returns `None`, which means that the list
+    /// is complete or that the client will be scheduled again later.
     ///
-    /// `write` appends the part that begins with the member at this place, and returns the place at which the next one begins: see
-    /// [`write_members`]. What stands before the first member and after the last one belongs to their parts.
+    /// `write` appends the part that starts at the given member index and returns the index at which the next part starts (see
+    /// [`write_members`]). The first and last parts include the list's prefix and suffix.
     pub(crate) fn next_part(
         &mut self,
         cluster: &dyn Cluster,
@@ -144,20 +147,20 @@ impl Sessions {
             self.connections.end_response(id);
             return None;
         };
-        if reader.share.as_mut().is_some_and(Share::is_over) {
+        if reader.share.as_mut().is_some_and(TimeSlice::is_over) {
             self.connections.mark_ready(id);
             return self.pause_list(reader);
         }
         if self.connections.pending_bytes(id) >= OUTBOX_HIGH_WATER_BYTES {
-            self.connections.set_feeds(id, true);
+            self.connections.set_has_more_output(id, true);
             return self.pause_list(reader);
         }
         let share = reader
             .share
-            .get_or_insert_with(|| self.clock.share(CLIENT_SHARE).begun());
+            .get_or_insert_with(|| self.clock.share(CLIENT_SLICE).begun());
         let answers = &mut self.lists.answers;
         let mut reading = match reader.progress {
-            Progress::Reading(reading) => reading,
+            Progress::ListCursor(reading) => reading,
             Progress::Selecting(mut selection) => match selection.advance(cluster, share) {
                 Ok(true) => answers.add_selected(cluster, &self.connections, *selection),
                 Ok(false) => {
@@ -173,7 +176,7 @@ impl Sessions {
             answers.close(self.connections.now, &reading);
             return part.map(Ok);
         }
-        reader.progress = Progress::Reading(reading);
+        reader.progress = Progress::ListCursor(reading);
         if part.is_none() {
             self.connections.wait_for_memory(id);
             return self.pause_list(reader);
@@ -183,7 +186,7 @@ impl Sessions {
         part.map(Ok)
     }
 
-    /// Lets a client wait for its next part.
+    /// Pauses a client until its next part can be produced.
     fn pause_list<T>(&mut self, mut reader: Reader) -> Option<T> {
         let id = reader.asker.session;
         reader.share = None;

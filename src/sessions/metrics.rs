@@ -1,8 +1,7 @@
-//! The values of `stats` in Prometheus' text format, with names that follow its conventions.
+//! Exposes the `stats` values in the Prometheus text format, following its naming conventions.
 //!
-//! In addition there are series for members: whether each one is alive, and its estimated round trip. Every node can
-//! report all others, so their number is limited ([`Config::metrics_members_max`](super::Config)); failed members
-//! come first.
+//! Per-member series additionally report liveness and estimated round-trip time. Because every node can report on every other
+//! node, their cardinality is limited by [`Config::metrics_members_max`](super::Config), with failed members taking priority.
 
 use std::fmt::{self, Write as _};
 
@@ -11,7 +10,7 @@ use crate::cluster::Cluster;
 use crate::model::{Figure, Histogram, Kind, Member, MemberStatus, StatValue};
 use crate::util::lossless;
 
-/// The type of a metric. Histograms are of durations in seconds.
+/// The type of a metric. Histograms measure durations in seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MetricKind {
     Counter,
@@ -24,7 +23,7 @@ pub(crate) enum MetricKind {
 pub(crate) enum MetricValue {
     Count(u64),
     Seconds(f64),
-    /// Milliseconds, which are shown as seconds.
+    /// Milliseconds, displayed as seconds.
     Millis(u64),
 }
 
@@ -50,24 +49,24 @@ impl fmt::Display for MetricValue {
     }
 }
 
-/// A form in which metrics are shown.
-pub(crate) trait MetricsForm {
-    /// Begins a metric. Its samples, or its histogram, follow.
+/// An output format for metrics.
+pub(crate) trait MetricsFormat {
+    /// Starts a metric, to be followed by its samples or histogram.
     fn begin(&mut self, name: &str, kind: MetricKind, help: &str);
 
     /// Adds a sample with its labels.
     fn add_sample(&mut self, name: &str, labels: &[(&str, &str)], value: MetricValue);
 
-    /// Adds the durations of a histogram.
+    /// Adds the buckets, sum and count of a histogram.
     fn add_times(&mut self, name: &str, times: &Histogram);
 }
 
-/// A page in Prometheus' text format.
+/// A page in the Prometheus text format.
 #[derive(Default)]
 struct MetricsPage(String);
 
-// Writing to a string can't fail.
-impl MetricsForm for MetricsPage {
+// Writing to a `String` cannot fail.
+impl MetricsFormat for MetricsPage {
     fn begin(&mut self, name: &str, kind: MetricKind, help: &str) {
         if !help.is_empty() {
             let _ = writeln!(self.0, "# HELP {name} {help}");
@@ -102,10 +101,10 @@ impl MetricsForm for MetricsPage {
     }
 }
 
-/// The metrics of this node, which are written in a form.
+/// Writes this node's metrics to an output format.
 struct Metrics<'a, F>(&'a mut F);
 
-impl<F: MetricsForm> Metrics<'_, F> {
+impl<F: MetricsFormat> Metrics<'_, F> {
     fn begin(&mut self, name: &str, kind: MetricKind, help: &str) {
         self.0.begin(name, kind, help);
     }
@@ -122,7 +121,7 @@ impl<F: MetricsForm> Metrics<'_, F> {
         self.0.add_times(name, times);
     }
 
-    /// Adds a value of `stats`, if it is a number.
+    /// Adds a `stats` value, unless it is a string.
     fn add_figure(&mut self, section: &str, key: &str, value: StatValue<'_>) {
         let value = match value {
             StatValue::Count(count) => count,
@@ -132,7 +131,7 @@ impl<F: MetricsForm> Metrics<'_, F> {
         let figure = Figure::find(section, key);
         let (kind, suffix) = match figure.map(|figure| figure.kind) {
             Some(Kind::Gauge) => (MetricKind::Gauge, ""),
-            // Most values that only an embedding program knows are counters, too.
+            // Unknown values come from the embedding application, and most of them are counters.
             Some(Kind::Counter) | None => (MetricKind::Counter, "_total"),
         };
         let (name, help) = figure.map_or((key, ""), |figure| (figure.name, figure.help));
@@ -144,7 +143,7 @@ impl<F: MetricsForm> Metrics<'_, F> {
         );
     }
 
-    /// Adds a value of the section `process`.
+    /// Adds a value from the `process` section.
     fn add_process(&mut self, key: &str, value: StatValue<'_>) {
         // Prometheus has standard names for these.
         match (key, value) {
@@ -193,7 +192,7 @@ impl<F: MetricsForm> Metrics<'_, F> {
         });
     }
 
-    /// Adds the number of members by status, and series for up to `most` of them.
+    /// Adds member counts by status, and per-member series for up to `most` members.
     fn add_members<C: Cluster>(&mut self, cluster: &C, most: usize) {
         let mut counts = MemberStatus::ALL.map(|_| 0);
         let (mut failed, mut others) = (Vec::new(), Vec::new());
@@ -212,7 +211,7 @@ impl<F: MetricsForm> Metrics<'_, F> {
         });
         let name = "serfling_members";
         self.begin(name, MetricKind::Gauge, "Number of members, by status.");
-        // No member has the first one.
+        // Skip the first status, `None`, which no member has.
         for (status, count) in MemberStatus::ALL.into_iter().zip(counts).skip(1) {
             let labels = [("status", status.as_str())];
             let count = MetricValue::Count(count);
@@ -269,20 +268,20 @@ impl fmt::Display for Label<'_> {
 }
 
 impl Sessions {
-    /// Returns all metrics as a page in Prometheus' text format.
+    /// Renders all metrics in the Prometheus text format.
     pub fn metrics<C: Cluster>(&self, cluster: &C) -> String {
         let mut page = MetricsPage::default();
         self.write_metrics(cluster, &mut page);
         page.0
     }
 
-    /// Writes all metrics in a form.
-    pub(crate) fn write_metrics<C: Cluster>(&self, cluster: &C, form: &mut impl MetricsForm) {
+    /// Writes all metrics to the given output format.
+    pub(crate) fn write_metrics<C: Cluster>(&self, cluster: &C, form: &mut impl MetricsFormat) {
         let mut page = Metrics(form);
         page.add_members(cluster, self.config.metrics_members_max);
         for section in ["serf", "gossip", "rpc", "handlers"] {
             self.show_section(cluster, section, &mut |key, value| {
-                // The histogram contains this value.
+                // A histogram already covers this value.
                 if key != "probe_ack_micros" {
                     page.add_figure(section, key, value);
                 }

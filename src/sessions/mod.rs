@@ -1,20 +1,20 @@
-//! What all protocols need for their clients, and nothing of the protocols themselves.
+//! Protocol-independent client handling, shared by RPC, HTTP and DNS.
 //!
-//! [`Sessions`] owns the connections, and knows each client's share of the turn, who waits for which operation or query, which
-//! lists clients are being sent, and all figures. RPC, HTTP and DNS are lent it with each request.
+//! [`Sessions`] owns the connections and tracks each client's time slice, pending operations and queries, in-progress member
+//! lists, and statistics. The protocol modules borrow it for each request.
 //!
 //! ```text
-//! requests                      what clients want of the cluster, and whose turn it is
-//! lists  filter                 answers that list members, in parts
-//! stats  metrics                figures
-//! subscriptions                 who gets which events and answers
-//! overdue                       ends what the cluster forgets
-//! connections                   received bytes, outboxes, limits
+//! requests                      cluster requests and their scheduling
+//! lists  filter                 streaming member list responses
+//! stats  metrics                statistics
+//! subscriptions                 routing of events and query responses
+//! overdue                       timeouts for work that the cluster never completes
+//! connections                   input buffers, outboxes, limits
 //! ```
 //!
 //! Invariants:
-//! - All state of a client is removed when it disconnects.
-//! - No client can delay another, with one bounded exception: back pressure, see `connections::outboxes`.
+//! - All of a client's state is removed when it disconnects.
+//! - No client can delay another, except through bounded backpressure (see `connections::outboxes`).
 
 pub(crate) mod connections;
 pub(crate) mod filter;
@@ -31,12 +31,12 @@ use std::time::{Duration, Instant};
 
 pub(crate) use self::connections::{Access, Expect, Part, Pause, RequestId};
 pub use self::connections::{
-    Connections, FAILED_AUTHS_MAX, Flushed, Gathered, OUTBOX_HIGH_WATER_BYTES, Peer, Service,
+    Connections, FAILED_AUTHS_MAX, Flushed, GatherBuffer, OUTBOX_HIGH_WATER_BYTES, Peer, Service,
     SessionId,
 };
 use self::lists::Lists;
 #[cfg(feature = "http")]
-pub(crate) use self::metrics::{MetricKind, MetricValue, MetricsForm};
+pub(crate) use self::metrics::{MetricKind, MetricValue, MetricsFormat};
 use self::requests::Pending;
 pub(crate) use self::requests::{Body, KeyCheck, QUICK_BYTES_MAX};
 pub(crate) use self::stats::SECTIONS;
@@ -48,35 +48,35 @@ use crate::util::log_ring::LogRing;
 use crate::util::secret::Secret;
 use crate::util::work::Clock;
 
-/// The clients of all protocols.
+/// The client sessions of all protocols.
 pub struct Sessions {
     pub(crate) config: Arc<Config>,
-    /// The log that clients can follow.
+    /// The log that clients can monitor.
     pub(crate) log: Arc<LogRing>,
     pub(crate) connections: Connections,
-    /// The streams of RPC.
+    /// RPC event streams.
     pub(crate) subscriptions: Subscriptions,
     pub(crate) queries: Queries,
-    /// Clients' operations in progress.
+    /// In-progress operations started by clients.
     operations: HashMap<OperationId, Pending>,
-    /// When to look next for queries and operations that the cluster has not ended in time.
+    /// When to next check for queries and operations that the cluster has not completed in time.
     overdue_at: Option<Instant>,
     pub(crate) lists: Lists,
-    /// The owner's part of `stats`.
+    /// The `stats` values supplied by the embedding application.
     pub(crate) owner: OwnerStats,
-    /// Measures the shares of clients.
+    /// Clock for the clients' time slices.
     clock: Clock,
-    /// Whether the next request may take long: it is the turn of such requests.
+    /// Whether the next request may be expensive, because its client was just taken from the slow queue.
     may_take_long: bool,
-    /// Whether a client has sent an event that was not passed on.
+    /// Whether a client has published an event that has not been dispatched yet.
     pub(crate) has_new_event: bool,
 }
 
 impl Sessions {
-    /// No clients yet. They can follow `log`.
+    /// Creates an empty session table whose clients can monitor `log`.
     ///
     /// # Errors
-    /// The field of the configuration with which it cannot work.
+    /// Returns the offending field if the configuration is invalid.
     pub fn new(now: Instant, config: Config, log: Arc<LogRing>) -> Result<Self, InvalidField> {
         config.check()?;
         let config = Arc::new(config);
@@ -96,12 +96,12 @@ impl Sessions {
         })
     }
 
-    /// Sets the clock that measures the clients' shares. By default they are simulated.
+    /// Sets the clock for the clients' time slices. The default clock is simulated.
     pub(crate) const fn set_clock(&mut self, clock: Clock) {
         self.clock = clock;
     }
 
-    /// The time of the last call that was given one.
+    /// The most recent time passed in by the caller.
     pub(crate) const fn now(&self) -> Instant {
         self.connections.now
     }
@@ -124,40 +124,43 @@ impl Sessions {
         connections.chain(self.overdue_at).min()
     }
 
-    /// Resets the limits of a turn.
+    /// Resets per-iteration state at the start of an event loop iteration.
     pub(crate) const fn begin_turn(&mut self) {
         self.may_take_long = false;
     }
 }
 
-/// Limits and timeouts for clients. Take the default and change what should differ.
+/// Limits and timeouts for clients. Start from the default and override fields as needed.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Config {
-    /// The key that clients must send; `None` if no authentication is required.
+    /// The auth token that clients must present, or `None` to disable authentication.
     pub auth_key: Option<Secret>,
-    /// Most clients that are done with handshake and auth.
+    /// Maximum number of clients that have completed the handshake and authentication.
     pub clients_max: usize,
-    /// Most connections that are not done with them. If there are more, the oldest one is closed.
+    /// Maximum number of connections that have not completed the handshake and authentication. Beyond this limit, the oldest
+    /// such connection is closed.
     pub handshakes_max: usize,
-    /// Most filters of a client's streams, in total.
+    /// Maximum total number of filters across a client's streams.
     pub filters_max: usize,
-    /// Most queries of a client that are not done.
+    /// Maximum number of outstanding queries per client.
     pub queries_max: usize,
-    /// Longest header or body of a request, in bytes.
+    /// Maximum size of a request's header or body, in bytes.
     pub request_bytes_max: usize,
-    /// Longest time for handshake and auth together.
+    /// Time limit for completing both the handshake and authentication.
     pub handshake_timeout: Duration,
-    /// Most bytes in a client's outbox. Beyond it, its records are dropped.
+    /// Maximum size of a client's outbox, in bytes. Records that do not fit are dropped.
     pub outbox_bytes_max: usize,
-    /// Most memory for everything that waits for clients, in bytes. Beyond it, the oldest records are dropped, long
-    /// responses wait, and clients that don't read are closed. Short responses can exceed it until then.
+    /// Memory budget for all client buffers, in bytes.
+    ///
+    /// When the budget is exceeded, the oldest records are dropped, large responses are deferred, and stalled clients are
+    /// closed. Small responses can exceed the budget temporarily.
     pub memory_bytes_max: usize,
     /// Size of the kernel's send and receive buffers of each TCP client, in bytes. `None` lets the kernel tune them.
     pub socket_buffer_bytes: Option<usize>,
-    /// What happens to a client whose outbox is full.
+    /// The policy for a client whose outbox is full.
     pub overflow: Overflow,
-    /// Most members that have their own series in metrics.
+    /// Maximum number of members that get their own metric series.
     pub metrics_members_max: usize,
 }
 
@@ -198,12 +201,12 @@ impl Default for Config {
     }
 }
 
-/// What happens to a client whose outbox is full.
+/// The policy for a client whose outbox is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Overflow {
-    /// Its records are dropped and counted until there is room.
+    /// Drop and count the client's records until space is available.
     Drop,
-    /// It is disconnected.
+    /// Disconnect the client.
     Disconnect,
 }

@@ -1,8 +1,8 @@
-//! Ends for clients what the cluster forgets: a query whose time is over, and an operation that never completes.
+//! A watchdog for queries and operations that the cluster fails to complete.
 //!
-//! Each cluster should end both itself. Clients wait without a limit of their own, so one that an embedder's cluster forgets would
-//! wait for ever, with all its later requests. What the cluster reports afterwards is for the program, like anything that no client
-//! waits for.
+//! A cluster backend is expected to complete both on its own. Clients have no timeout of their own, however, so a faulty custom
+//! backend would block a client and all of its subsequent requests forever. If the cluster reports a result after the watchdog
+//! has fired, the result goes to the application, like any other output that no client is waiting for.
 
 use std::time::{Duration, Instant};
 
@@ -12,11 +12,11 @@ use super::Sessions;
 use crate::cluster::{Cluster, Output};
 use crate::model::{ClusterError, Outcome};
 
-/// How much later than the cluster the server ends something, and the least time between two looks.
+/// Grace period beyond the cluster's own time limit, and the minimum interval between checks.
 const GRACE: Duration = Duration::from_secs(1);
 
 impl Sessions {
-    /// The deadline of something that may take so long and begins now. It is looked for then.
+    /// Returns the deadline for work that starts now and has the given time limit, and schedules a check for that deadline.
     pub(super) fn deadline(&mut self, limit: Option<Duration>) -> Option<Instant> {
         let deadline = self.now().checked_add(limit?)?.checked_add(GRACE)?;
         let next = self.overdue_at.map_or(deadline, |at| at.min(deadline));
@@ -24,7 +24,7 @@ impl Sessions {
         Some(deadline)
     }
 
-    /// Ends the queries and operations whose deadlines have passed. Returns what the cluster should have said.
+    /// Times out overdue queries and operations. Returns the outputs that the cluster should have produced.
     pub(crate) fn end_overdue<C: Cluster>(&mut self, cluster: &mut C) -> Vec<Output> {
         let now = self.now();
         if self.overdue_at.take_if(|at| *at <= now).is_none() {

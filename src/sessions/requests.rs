@@ -1,7 +1,7 @@
-//! What clients of all protocols want of the cluster, and whose turn it is.
+//! Protocol-independent execution and scheduling of client requests.
 //!
-//! Requests that may take long wait until the quick ones of all clients are done, and each turn carries out only a few. No
-//! client therefore waits long for another.
+//! Scheduling uses two priority levels. Expensive requests are deferred until all clients' cheap requests have been served, and
+//! only a few run per event loop iteration. This bounds how long one client can delay another.
 
 use std::time::Instant;
 
@@ -12,21 +12,21 @@ use super::connections::{FAILED_AUTHS_MAX, Pause, RequestId, SessionId};
 use crate::cluster::{Cluster, Output};
 use crate::model::{self, ClusterError, KeyOperation, Operation, Outcome};
 use crate::util::printable;
-use crate::util::work::{CLIENT_SHARE, Share, TURN_SHARE};
+use crate::util::work::{CLIENT_SLICE, TURN_SLICE, TimeSlice};
 
-/// A request with more bytes than this may take long.
+/// Requests larger than this many bytes are treated as expensive.
 pub(crate) const QUICK_BYTES_MAX: usize = 1024;
 
-/// The result of comparing a key.
+/// The result of checking an auth token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum KeyCheck {
     Right,
     Wrong,
-    /// It was the last attempt: the client is to be closed.
+    /// The client has used its last attempt and must be closed.
     TooMany,
 }
 
-/// The body of the response to an operation. Clients expect it whatever the outcome, also with an error.
+/// The kind of body in the response to an operation. Clients expect the body even if the response is an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Body {
     None,
@@ -34,14 +34,14 @@ pub(crate) enum Body {
     Keys,
 }
 
-/// A client's operation in progress.
+/// An in-progress operation started by a client.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Pending {
     asker: RequestId,
-    /// For log lines.
+    /// The operation's name, for logging.
     name: &'static str,
     body: Body,
-    /// When it ends for the client if the cluster has not ended it.
+    /// When the operation times out if the cluster has not completed it.
     pub(super) deadline: Option<Instant>,
 }
 
@@ -63,24 +63,25 @@ impl Pending {
 }
 
 impl Sessions {
-    /// The share of one client in a turn. Ask it after each request.
-    pub(crate) fn client_share(&self) -> Share {
-        // Events that are sent together go to subscribers together.
-        self.clock.share(CLIENT_SHARE).every(8)
+    /// Returns the time slice for a single client. Check it after each request.
+    pub(crate) fn client_share(&self) -> TimeSlice {
+        // Check only every few requests, so that pipelined events reach subscribers in batches.
+        self.clock.share(CLIENT_SLICE).every(8)
     }
 
-    /// The share of all clients in a part of a turn. Ask it after each client.
-    pub fn clients_share(&self) -> Share {
-        self.clock.share(TURN_SHARE)
+    /// Returns the time slice for all clients in one phase of an event loop iteration. Check it after each client.
+    pub fn clients_share(&self) -> TimeSlice {
+        self.clock.share(TURN_SLICE)
     }
 
-    /// Whether requests wait for their turn.
+    /// Whether any requests are queued for execution.
     pub fn has_ready(&self) -> bool {
         self.connections.ready_len() > 0 || self.connections.has_slow()
     }
 
-    /// Whether a request that may take long has to wait for [`poll_slow`](Self::poll_slow), as quick ones go first.
-    pub(crate) fn lets_quick_ones_pass(&mut self, id: SessionId) -> bool {
+    /// Defers an expensive request to [`poll_slow`](Self::poll_slow), so that cheap requests run first. Returns `false` if the
+    /// request may run now.
+    pub(crate) fn defer_to_slow_queue(&mut self, id: SessionId) -> bool {
         let waits = !std::mem::take(&mut self.may_take_long);
         if waits {
             self.connections.mark_slow(id);
@@ -88,23 +89,23 @@ impl Sessions {
         waits
     }
 
-    /// Begins the part of a turn for requests that may take long. Ask the returned share after each client from
-    /// [`poll_slow`](Self::poll_slow); `None` if there are none.
-    pub(crate) fn slow_share(&self) -> Option<Share> {
+    /// Starts the time slice for expensive requests, or returns `None` if none are queued. Check the time slice after each
+    /// client returned by [`poll_slow`](Self::poll_slow).
+    pub(crate) fn slow_share(&self) -> Option<TimeSlice> {
         let has_slow = self.connections.has_slow();
-        has_slow.then(|| self.clock.share(TURN_SHARE).begun())
+        has_slow.then(|| self.clock.share(TURN_SLICE).begun())
     }
 
-    /// Returns the next client whose request may take long. When its requests continue, that one is carried out, and quick
-    /// ones after it.
+    /// Returns the next client with an expensive request. When the client is resumed, it may execute that request and any cheap
+    /// requests that follow.
     pub(crate) fn poll_slow(&mut self) -> Option<SessionId> {
         let next = self.connections.next_slow();
         self.may_take_long = next.is_some();
         next
     }
 
-    /// Compares the key that a client shows. Without a configured key only an empty one is valid. Wrong ones are counted
-    /// and logged.
+    /// Checks the auth token presented by a client. If no token is configured, only an empty token is valid. Failures are
+    /// counted and logged.
     pub(crate) fn check_key(&mut self, id: SessionId, key: &[u8]) -> KeyCheck {
         let is_right = match &self.config.auth_key {
             Some(expected) => expected.matches(key),
@@ -144,7 +145,7 @@ impl Sessions {
         result.inspect_err(|error| warn!("agent: failed to send user event: {error}"))
     }
 
-    /// Sends a client's query to the cluster. The limit per client keeps one from using up the limit of the node.
+    /// Sends a client's query to the cluster. The per-client limit prevents one client from exhausting the node's query limit.
     pub(crate) fn ask<C: Cluster>(
         &mut self,
         cluster: &mut C,
@@ -175,7 +176,7 @@ impl Sessions {
         Ok(())
     }
 
-    /// Starts an operation. The client's later requests wait until it ends.
+    /// Starts an operation, pausing the client's subsequent requests until it completes.
     pub(crate) fn start<C: Cluster>(
         &mut self,
         cluster: &mut C,
@@ -228,8 +229,8 @@ impl Sessions {
         }
     }
 
-    /// The client that waits for an output of the cluster, with the body that it expects. If this is the last one, the client waits
-    /// no more.
+    /// Returns the request that is waiting for `output`, and the kind of body it expects. A final output also removes the
+    /// pending request.
     pub(crate) fn asker(&mut self, output: &Output) -> Option<(RequestId, Body)> {
         let asker = match output {
             Output::Completed {
@@ -254,7 +255,8 @@ impl Sessions {
         asker.map(|asker| (asker, Body::None))
     }
 
-    /// Ends the operation of a client that has [gone](super::Connections::handle_gone), and forgets the client. Returns it.
+    /// Cleans up after the next [disconnected](super::Connections::handle_gone) client, canceling its pending operation. Returns
+    /// the client's ID.
     pub(crate) fn poll_gone<C: Cluster>(
         &mut self,
         now: Instant,
@@ -265,7 +267,7 @@ impl Sessions {
         if let Some(Pause::Operation(operation_id)) = pause
             && self.operations.remove(&operation_id).is_some()
         {
-            // A leave goes on, and the owner is told when it ends.
+            // A leave continues despite this, and the application is notified when it completes.
             cluster.cancel(now, operation_id);
         }
         for query in self.queries.remove_client(id) {

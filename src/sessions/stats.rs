@@ -1,8 +1,8 @@
-//! Figures of the clients, and the sections of `stats`.
+//! Client statistics and the sections of the `stats` response.
 //!
-//! The sections `agent`, `runtime`, `serf`, `tags` and `event_handlers` are Serf's. `failed`,
-//! `missing`, `rpc`, `rpc_clients`, `gossip`, `handlers`, `process` and `refused` are additions. All values are strings,
-//! so that existing clients can parse them.
+//! The `agent`, `runtime`, `serf`, `tags` and `event_handlers` sections match Serf's. `failed`, `missing`, `rpc`, `rpc_clients`,
+//! `gossip`, `handlers`, `process` and `refused` are extensions. All values are strings, so that existing clients can parse
+//! them.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -28,40 +28,41 @@ pub(crate) const SECTIONS: [&str; 13] = [
     "serf",
     "tags",
 ];
-/// Most failed members, and most missing ones, listed in `stats`.
+/// Maximum number of members listed in each of the `failed` and `missing` sections.
 const FAILED_LISTED_MAX: usize = 256;
-/// Most clients listed individually in `stats`. Those with the longest outboxes come first.
+/// Maximum number of clients listed individually in `stats`. Clients with the largest outboxes take priority.
 const CLIENTS_LISTED_MAX: usize = 64;
 
-/// Gets each value of a section with its key.
+/// Callback that receives each key and value of a section.
 type Show<'a> = dyn FnMut(&str, StatValue<'_>) + 'a;
 
-/// Values that the embedding program adds to `stats`.
+/// Values that the embedding application adds to `stats`.
 #[derive(Default)]
 #[non_exhaustive]
 pub struct OwnerStats {
     /// Event handlers: filter and command.
     pub event_handlers: Vec<(String, String)>,
-    /// The section `handlers`.
+    /// The `handlers` section.
     pub handlers: Option<HandlerFigures>,
     /// Run times of event handlers.
     pub handler_times: Histogram,
-    /// The section `process`.
+    /// The `process` section.
     pub process: Option<ProcessFigures>,
     /// The effective configuration as JSON, without secrets, for HTTP clients.
     pub configuration: Option<Arc<str>>,
-    /// How long the loop's turns took.
+    /// Durations of event loop iterations.
     pub(crate) turn_times: Histogram,
     pub(crate) longest_turn: Duration,
-    /// Tells how much memory the process holds, for the metrics.
+    /// Returns the process's resident set size, for metrics.
     pub(crate) resident_bytes: Option<fn() -> Option<usize>>,
 }
 
-/// Visits values about the process, sorted by name. The event loop calls it for each request of `stats`, so it must not block.
+/// Callback that visits process statistics in name order. It runs on the event loop for every `stats` request, so it must not
+/// block.
 pub type ProcessFigures = Box<dyn Fn(&mut StatVisitor<'_>) + Send>;
 
 impl Sessions {
-    /// Returns the values of the section `rpc`.
+    /// Returns the values of the `rpc` section.
     pub fn figures(&self) -> RpcFigures {
         RpcFigures {
             streams: self.subscriptions.len() as u64,
@@ -71,7 +72,7 @@ impl Sessions {
         }
     }
 
-    /// Returns what is kept for clients. All of it is zero when no client is connected.
+    /// Returns the gauges for per-client state, which are all zero when no client is connected.
     pub fn gauges(&self) -> RpcFigures {
         let figures = self.figures();
         RpcFigures {
@@ -85,7 +86,7 @@ impl Sessions {
         }
     }
 
-    /// Shows the values of a section to `show`, each with its key.
+    /// Calls `show` with each key and value of the named section.
     pub(crate) fn show_section<C: Cluster>(&self, cluster: &C, name: &str, show: &mut Show<'_>) {
         let local = cluster.local();
         let mut visit = |key: &'static str, value: StatValue<'_>| show(key, value);
@@ -134,7 +135,7 @@ impl Sessions {
         }
     }
 
-    /// Adds the clients that have a subscription, bytes to send, or lost records.
+    /// Lists the clients that have a subscription, queued output or dropped records.
     fn show_clients(&self, show: &mut Show<'_>) {
         let clients = self.connections.iter().map(|(id, session)| {
             let streams = self.subscriptions.count_of(id) + usize::from(session.has_monitor);
@@ -153,7 +154,7 @@ impl Sessions {
     }
 }
 
-/// Adds since when members have failed, who said so, and why they did.
+/// Lists failed members with the time since the failure, the node that reported it, and the cause.
 fn show_failed<C: Cluster>(now: Instant, cluster: &C, show: &mut Show<'_>) {
     let mut listed = 0;
     cluster.visit_members(&mut |member| {
@@ -174,8 +175,7 @@ fn show_failed<C: Cluster>(now: Instant, cluster: &C, show: &mut Show<'_>) {
     });
 }
 
-/// The section `runtime`, with Serf's keys. `goroutines` is the number of threads that run the agent, which is
-/// 1.
+/// Lists the `runtime` section, using Serf's keys. `goroutines` reports the number of event loop threads, which is always 1.
 fn show_runtime(show: &mut Show<'_>) {
     // This is slow to query and never changes.
     static CPUS: OnceLock<usize> = OnceLock::new();

@@ -1,8 +1,8 @@
-//! Who gets what: the streams of events, the queries that clients asked, and those that they can answer.
+//! Routing tables for event streams, queries issued by clients, and queries that clients can respond to.
 //!
 //! Streams are indexed by topic, so the cost of an event depends only on the number of matching streams.
 //!
-//! For each client, the queries that it can answer are numbered from 1.
+//! The queries delivered to each client are numbered consecutively from 1.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
@@ -11,7 +11,7 @@ use std::time::Instant;
 use super::connections::{RequestId, SessionId};
 use crate::model::{Event, EventFilter, QueryEvent, QueryId};
 
-/// Why a stream was not opened.
+/// The reason a stream could not be opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum StreamError {
     /// The client already has a stream with this Seq.
@@ -22,7 +22,7 @@ pub(crate) enum StreamError {
         "Too many event filters: the limit of {limit} per client is reached; stop a stream first"
     )]
     TooManyFilters {
-        /// Most filters per client.
+        /// Maximum number of filters per client.
         limit: usize,
     },
 }
@@ -58,7 +58,7 @@ impl Subscriptions {
         self.topics.is_empty()
     }
 
-    /// The clients with streams.
+    /// Returns the clients that have streams.
     pub(crate) fn clients(&self) -> impl Iterator<Item = SessionId> {
         self.clients.keys().copied()
     }
@@ -115,7 +115,7 @@ impl Subscriptions {
             self.remove(RequestId { session, seq }, filters);
         }
         if self.topics.is_empty() {
-            // Releases memory after many streams were closed.
+            // Release the capacity left over from a large number of streams.
             self.topics = HashMap::new();
         }
     }
@@ -131,7 +131,8 @@ impl Subscriptions {
         }
     }
 
-    /// The streams that match events of some of these topics, each once. A topic is the narrowest filter for its events.
+    /// Returns the streams that match any of `topics`, without duplicates. An event's topic is the narrowest filter that matches
+    /// it.
     pub(crate) fn find_topics<'a>(
         &self,
         topics: impl IntoIterator<Item = &'a EventFilter>,
@@ -172,7 +173,7 @@ impl Subscriptions {
                 .any(|topic| self.topics.contains_key(topic))
     }
 
-    /// Collects the streams that match an event, each once.
+    /// Collects the streams that match `event`, without duplicates.
     pub(crate) fn find(&self, event: &Event, found: &mut Vec<RequestId>) {
         let (any, named) = match event {
             Event::Member(event) => (EventFilter::Member(event.kind), None),
@@ -193,41 +194,41 @@ impl Subscriptions {
         let streams = streams.filter_map(|topic| self.topics.get(&topic));
         found.clear();
         found.extend(streams.flatten());
-        // One with several filters may be there several times.
+        // A stream with several matching filters appears more than once.
         found.sort_unstable();
         found.dedup();
     }
 }
 
-/// A client can answer this many of the latest queries, as many as the node by default.
+/// Number of recent queries that a client can respond to, equal to the node's default limit.
 const RECEIVED_MAX: usize = 8192;
 
 #[derive(Debug, Default)]
 struct ClientQueries {
-    /// Queries that the client asked and that are not done.
+    /// Outstanding queries issued by the client.
     asked: HashSet<QueryId>,
-    /// The latest queries that the client has received, with their deadlines. It can answer them until then.
+    /// The most recent queries delivered to the client, with their response deadlines.
     received: VecDeque<(QueryId, Instant)>,
-    /// The number by which the client knows the last one. Those before it have the numbers before.
+    /// The client-facing ID of the most recent query. IDs are consecutive.
     last: u64,
 }
 
-/// Queries that clients asked, and queries that clients can answer.
+/// Tracks the queries that clients have issued and the queries that they can respond to.
 #[derive(Debug, Default)]
 pub(crate) struct Queries {
-    /// The client that asked each query, and when it ends for the client if the cluster has not ended it.
+    /// The request that issued each query, and when the query times out if the cluster has not completed it.
     askers: HashMap<QueryId, (RequestId, Option<Instant>)>,
     clients: HashMap<SessionId, ClientQueries>,
 }
 
 impl Queries {
-    /// Number of clients' queries that are not done.
+    /// Number of outstanding queries issued by clients.
     pub(crate) fn asked(&self) -> usize {
         self.askers.len()
     }
 
-    /// Number of queries that clients can answer. This does not visit each one, so it is exact only if the deadlines are in
-    /// order.
+    /// Number of queries that clients can still respond to. Uses a binary search, so the count is exact only if the deadlines
+    /// are in order.
     pub(crate) fn pending(&self, now: Instant) -> usize {
         let received = self.clients.values().map(|client| &client.received);
         let expired = |(_, deadline): &(_, Instant)| *deadline <= now;
@@ -235,31 +236,31 @@ impl Queries {
         pending.sum()
     }
 
-    /// Number of this client's queries that are not done.
+    /// Number of outstanding queries issued by `client`.
     pub(crate) fn asked_by(&self, client: SessionId) -> usize {
         let client = self.clients.get(&client);
         client.map_or(0, |client| client.asked.len())
     }
 
-    /// Adds a query that a client asked.
+    /// Registers a query issued by a client.
     pub(crate) fn ask(&mut self, asker: RequestId, query: QueryId, deadline: Option<Instant>) {
         self.askers.insert(query, (asker, deadline));
         let client = self.clients.entry(asker.session).or_default();
         client.asked.insert(query);
     }
 
-    /// The client that asked a query, if any.
+    /// Returns the request that issued a query, if any.
     pub(crate) fn asker(&self, query: QueryId) -> Option<RequestId> {
         self.askers.get(&query).map(|(asker, _)| *asker)
     }
 
-    /// The queries that have a deadline, with it.
+    /// Returns each query that has a deadline, along with the deadline.
     pub(crate) fn deadlines(&self) -> impl Iterator<Item = (QueryId, Instant)> {
         let asked = self.askers.iter();
         asked.filter_map(|(query, (_, deadline))| Some((*query, (*deadline)?)))
     }
 
-    /// Removes a query that is done. Returns the client that asked it, if any.
+    /// Removes a completed query and returns the request that issued it, if any.
     pub(crate) fn end(&mut self, query: QueryId) -> Option<RequestId> {
         let (asker, _) = self.askers.remove(&query)?;
         if let Some(client) = self.clients.get_mut(&asker.session) {
@@ -268,10 +269,10 @@ impl Queries {
         Some(asker)
     }
 
-    /// Adds a query that a client receives. Returns the number by which it can answer until the deadline.
+    /// Registers a query delivered to a client. Returns the ID that the client can use to respond until the deadline.
     pub(crate) fn deliver(&mut self, now: Instant, id: SessionId, event: &QueryEvent) -> u64 {
         let client = self.clients.entry(id).or_default();
-        // At most two make room for each new one, so a turn never has many to remove.
+        // Amortize cleanup by removing at most two entries per insertion.
         for _ in 0..2 {
             let oldest = client.received.front();
             let is_over = oldest.is_some_and(|(_, deadline)| *deadline <= now);
@@ -284,7 +285,7 @@ impl Queries {
         client.last
     }
 
-    /// The query that a client knows by this number, if it can still be answered.
+    /// Looks up a query by its client-facing ID. Returns `None` if the query can no longer be responded to.
     pub(crate) fn received(&self, now: Instant, client: SessionId, number: u64) -> Option<QueryId> {
         let client = self.clients.get(&client)?;
         let from_last = usize::try_from(client.last.checked_sub(number)?).ok()?;
@@ -312,7 +313,7 @@ mod tests {
     use crate::model::{MemberEvent, MemberEventKind, UserEvent};
 
     #[test]
-    fn a_client_can_answer_the_latest_queries() {
+    fn client_can_respond_only_to_recent_queries() {
         let (now, client) = (Instant::now(), SessionId::new(0, 0));
         let mut event = QueryEvent {
             id: QueryId { ltime: 0, id: 0 },
@@ -334,7 +335,7 @@ mod tests {
         );
         assert_eq!(queries.received(event.deadline, client, last), None);
         assert_eq!(queries.pending(event.deadline), 0);
-        // The expired ones go as others come.
+        // Expired queries are removed as new queries arrive.
         queries.deliver(event.deadline, client, &event);
         assert_eq!(queries.clients[&client].received.len(), RECEIVED_MAX - 1);
     }
@@ -355,7 +356,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_matching_stream_is_named_once(
+        fn find_returns_each_matching_stream_once(
             steps in proptest::collection::vec((filter_list(), any::<bool>(), any::<proptest::sample::Index>()), 1..40)
         ) {
             let user = |name: &str| Event::User(UserEvent {

@@ -14,15 +14,15 @@ pub const DEFAULT_RPC_PORT: u16 = 7373;
 /// Default port for HTTP.
 pub const DEFAULT_HTTP_PORT: u16 = 7374;
 
-/// Prefix of an address that is a Unix socket's path.
+/// Prefix that marks an address as a Unix socket path.
 const UNIX_PREFIX: &str = "unix:";
 
 /// A host and a port.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct AddrParts {
-    /// An IP address without brackets, or a name; empty for all addresses.
+    /// An IP address without brackets, or a hostname. Empty for the wildcard address.
     pub host: String,
-    /// The port; 0 for any free one.
+    /// The port, or 0 to let the operating system choose.
     pub port: u16,
 }
 
@@ -124,7 +124,7 @@ impl AddrParts {
         })
     }
 
-    /// The IP address of the host: all IPv4 addresses if it is empty, `None` if it is a name.
+    /// Returns the host's IP address, `0.0.0.0` for an empty host, or `None` for a hostname.
     pub fn ip(&self) -> Option<IpAddr> {
         if self.host.is_empty() {
             return Some(Ipv4Addr::UNSPECIFIED.into());
@@ -132,7 +132,7 @@ impl AddrParts {
         self.host.parse().ok()
     }
 
-    /// Whether the host is a name, which has to be looked up.
+    /// Whether the host is a hostname that needs to be resolved.
     pub fn is_name(&self) -> bool {
         self.ip().is_none() && !is_ipv6(&self.host)
     }
@@ -151,12 +151,12 @@ impl AddrParts {
         )
     }
 
-    /// Looks up the address. IPv4 addresses are preferred.
+    /// Resolves the address, preferring IPv4.
     ///
-    /// For a name this blocks until the system's resolver answers: call it before the loop runs, or on another thread.
+    /// Resolving a hostname blocks on the system resolver, so call this before the event loop starts or on another thread.
     ///
     /// # Errors
-    /// The name has no address, or the resolver failed.
+    /// Fails if the hostname has no addresses or the resolver returns an error.
     pub fn resolve(&self) -> io::Result<SocketAddr> {
         let found = self.resolve_all()?;
         found.first().copied().ok_or_else(|| {
@@ -165,7 +165,7 @@ impl AddrParts {
         })
     }
 
-    /// Looks up all addresses of the host, IPv4 first.
+    /// Resolves all addresses of the host, IPv4 first.
     pub(crate) fn resolve_all(&self) -> io::Result<Vec<SocketAddr>> {
         if let Some(ip) = self.ip() {
             return Ok(vec![SocketAddr::new(ip, self.port)]);
@@ -187,7 +187,7 @@ impl fmt::Display for AddrParts {
     }
 }
 
-/// Whether the text is an IPv6 address, with or without a zone (`fe80::1%eth0`).
+/// Whether `text` is an IPv6 address with an optional zone (`fe80::1%eth0`).
 fn is_ipv6(text: &str) -> bool {
     let (address, zone) = text.split_once('%').unwrap_or((text, "-"));
     !zone.is_empty() && address.parse::<Ipv6Addr>().is_ok()
@@ -270,7 +270,7 @@ impl fmt::Display for RpcAddr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Tcp(address) => address.fmt(f),
-            // After the prefix, two slashes would be read as its part.
+            // The parser strips `//` after the prefix, so a path that starts with `//` needs an extra pair to round-trip.
             Self::Unix(path) if path.as_os_str().as_encoded_bytes().starts_with(b"//") => {
                 write!(f, "{UNIX_PREFIX}//{}", path.display())
             }
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn rpc_may_listen_at_a_unix_socket() {
+    fn rpc_address_accepts_unix_socket_paths() {
         for (text, path) in [
             ("unix:/run/s", "/run/s"),
             ("unix:///run/s", "/run/s"),
@@ -397,7 +397,7 @@ mod tests {
             "10.0.0.1:7373"
         );
         assert_eq!(RpcAddr::parse("unix:///a").unwrap().to_string(), "unix:/a");
-        // A path that begins with two slashes keeps them.
+        // A path that starts with two slashes round-trips.
         let twice = RpcAddr::parse("unix:////a").unwrap();
         assert_eq!(RpcAddr::parse(&twice.to_string()).unwrap(), twice);
     }

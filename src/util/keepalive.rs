@@ -1,8 +1,9 @@
-//! Opens TCP connections, keeps quiet ones alive, and ends those whose other side has vanished.
+//! TCP connection setup, with keepalive for dead peer detection.
 //!
-//! A router forgets connections that are quiet for some minutes, and a machine that is switched off says nothing. So the system
-//! sends probes, as often as for Serf's agent (the defaults of Go's `net` package). Unconfirmed data end a
-//! connection after the same time, for which Linux alone would take a quarter of an hour.
+//! Routers drop the state of connections that are idle for a few minutes, and a host that loses power never closes its
+//! connections. Keepalive probes handle both cases and use the same timing as the Serf agent (the defaults of Go's `net`
+//! package). `TCP_USER_TIMEOUT` applies the same limit to unacknowledged data, which Linux would otherwise retransmit for about
+//! 15 minutes.
 
 #[cfg(feature = "client")]
 use std::io;
@@ -15,16 +16,16 @@ use socket2::{SockRef, TcpKeepalive};
 #[cfg(feature = "client")]
 use crate::util::address::AddrParts;
 
-/// Time between probes on a quiet connection.
+/// Interval between keepalive probes on an idle connection.
 const PROBE_INTERVAL: Duration = Duration::from_secs(15);
-/// Number of probes without an answer that end a connection.
+/// Number of unanswered probes after which the connection is dropped.
 const PROBES_MAX: u32 = 9;
 
-/// Sets up a connection. The system may refuse a part; then the connection works as it would without.
+/// Enables keepalive on a best-effort basis. The connection still works if the operating system rejects an option.
 pub(crate) fn keep_alive<'a>(stream: impl Into<SockRef<'a>>) {
     let stream = stream.into();
     let probes = TcpKeepalive::new().with_time(PROBE_INTERVAL);
-    // OpenBSD has one setting for all programs.
+    // OpenBSD only has system-wide settings for these.
     #[cfg(not(target_os = "openbsd"))]
     let probes = probes
         .with_interval(PROBE_INTERVAL)
@@ -34,7 +35,7 @@ pub(crate) fn keep_alive<'a>(stream: impl Into<SockRef<'a>>) {
     let _ = stream.set_tcp_user_timeout(Some(PROBE_INTERVAL * (PROBES_MAX + 1)));
 }
 
-/// Connects to the first address of a host that accepts. All attempts together take no longer than `limit`, besides the look-up.
+/// Connects to the first address of `host` that accepts. `limit` covers all attempts together, but not name resolution.
 #[cfg(feature = "client")]
 pub(crate) fn connect(host: &AddrParts, limit: Duration) -> io::Result<TcpStream> {
     let stream = connect_to_first(&host.resolve_all()?, limit)?;
@@ -42,7 +43,7 @@ pub(crate) fn connect(host: &AddrParts, limit: Duration) -> io::Result<TcpStream
     Ok(stream)
 }
 
-/// Connects to the first address that accepts, or returns the error of the first one.
+/// Tries each address in order. If all attempts fail, returns the first error.
 #[cfg(feature = "client")]
 pub(crate) fn connect_to_first(addresses: &[SocketAddr], limit: Duration) -> io::Result<TcpStream> {
     let share = limit / u32::try_from(addresses.len()).unwrap_or(1).max(1);
@@ -61,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_is_reached_at_any_of_its_addresses() {
+    fn connect_falls_back_to_later_addresses() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let open = listener.local_addr().unwrap();
         // Nothing can listen on this port.

@@ -1,12 +1,13 @@
-//! The latest lines of the log, for the monitors of RPC clients.
+//! A ring buffer of recent log lines for RPC `monitor` streams, with log rate limiting.
 //!
-//! The owner of the log fills the ring: the agent's own logger, or a host program's. A host that uses the crate `log`
-//! passes each record to the ring, which is a [`log::Log`] for this purpose (`docs/embedding.md` has an example); others
-//! call [`LogRing::push`]. The ring gets lines of every enabled level, so a monitor may show more than standard output.
-//! A line can name the RPC client that it is [about](Line::about), so that it is not sent to that client.
+//! The ring is filled by whoever owns the logger: the agent or an embedding application. Applications that use the `log` crate
+//! forward each record to the ring, which implements [`log::Log`] (see `docs/embedding.md` for an example). Other applications
+//! call [`LogRing::push`]. The ring receives every enabled level, so a monitor may show more than standard output does. A line
+//! can identify the RPC client that it is [about](Line::about), so that the line is not sent back to that client.
 //!
-//! Other nodes and clients can cause any number of lines, and a lasting condition repeats its line. So an owner asks
-//! [`LogRing::admit`] about each record: of every kind some are written, the rest is counted.
+//! Peers and clients can trigger an unbounded number of lines, and a persistent condition logs the same line repeatedly. The
+//! logger should therefore pass each record to [`LogRing::admit`], which rate-limits each call site and counts the suppressed
+//! lines.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher as _, RandomState};
@@ -20,23 +21,24 @@ use crate::util::printable;
 
 /// Number of lines in the ring (Serf's `NewLogWriter(512)`).
 pub const RING_LINES: usize = 512;
-/// Most warnings and errors of one kind in a row. A kind is a place in the code.
+/// Maximum number of warnings or errors per call site and period.
 const WARNINGS_MAX: u32 = 8;
-/// Most other lines of one kind in a row: a large cluster that starts has a line for each member.
+/// Maximum number of lower-severity lines per call site and period. The limit is high because a large cluster logs one line per
+/// member at startup.
 const LINES_MAX: u32 = 1024;
-/// The period to which these limits apply. After a period with more warnings or errors, the next one is twice as long and
-/// has a single line, which gives the number of the others.
+/// Initial rate limiting period. Warnings and errors back off exponentially: after a period with suppressed lines, the next
+/// period is twice as long and admits a single line, which reports the suppressed count.
 const PERIOD: Duration = Duration::from_secs(10);
 const PERIOD_MAX: Duration = Duration::from_secs(60 * 60);
-/// A condition is over once it has caused no line for this long. The next line is news.
+/// A call site's backoff resets after it has been silent for this long.
 const PAUSE: Duration = Duration::from_secs(60);
-/// The key of a log record that names the RPC client it is about.
+/// Structured logging key that identifies the RPC client a record is about.
 pub(crate) const CLIENT_KEY: &str = "client";
-/// The key of a log record that names what it is about, such as an event handler, if the configuration bounds their number.
-/// Lines about each are of a kind of their own.
+/// Structured logging key that identifies a record's subject, such as an event handler. Each subject is rate-limited separately,
+/// so the number of subjects must be bounded by the configuration.
 const SUBJECT_KEY: &str = "subject";
 
-/// Serf's name of a level, which stands in the brackets of a line.
+/// Returns Serf's name for a level, as it appears in brackets in a log line.
 pub fn name_of(level: Level) -> &'static str {
     match level {
         Level::Error => "ERR",
@@ -44,26 +46,26 @@ pub fn name_of(level: Level) -> &'static str {
     }
 }
 
-/// The level with this name, in any case.
+/// Parses a level name, ignoring case.
 pub fn level_of(name: &str) -> Option<Level> {
     Level::iter().find(|level| name_of(*level).eq_ignore_ascii_case(name))
 }
 
-/// A line of the log.
+/// A log line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Line {
-    /// The line's number, from 0.
+    /// Sequence number, starting at 0.
     pub number: u64,
-    /// Its importance.
+    /// Severity.
     pub level: Level,
-    /// The RPC client it is about, by `rpc::SessionId::number`.
+    /// The RPC client that the line is about, as given by `rpc::SessionId::number`.
     pub about: Option<u64>,
-    /// The line without its newline.
+    /// The text, without a trailing newline.
     pub text: Arc<str>,
 }
 
-/// The recent lines of one kind.
+/// Rate limiter state for one call site and subject.
 #[derive(Debug)]
 struct Kind {
     period: Duration,
@@ -74,7 +76,7 @@ struct Kind {
 }
 
 impl Kind {
-    /// Whether to write a line now. Returns the number of those before it that were left out.
+    /// Returns the number of lines suppressed since the last admitted line, or `None` if this line is suppressed too.
     fn admit(&mut self, now: Instant, lines_max: u32) -> Option<u64> {
         let is_news = now.saturating_duration_since(self.last) >= PAUSE;
         self.last = now;
@@ -97,42 +99,44 @@ impl Kind {
     }
 }
 
-/// Wakes a loop.
+/// Callback that wakes the event loop.
 type Wake = Box<dyn Fn() + Send + Sync>;
 
-/// The state behind the lock. The number is here too, as many 32-bit processors have no 64-bit atomics.
+/// State protected by the mutex. This includes the sequence number, because many 32-bit targets lack 64-bit atomics.
 #[derive(Debug, Default)]
 struct Lines {
     kept: VecDeque<Line>,
-    /// The number of the next line.
+    /// Sequence number of the next line.
     next: u64,
-    /// By where the file's name is, the line in it, and a hash of the subject; 0 for none. Each record is looked up here, also
-    /// those that are refused, so the key is quickly made and compared.
+    /// Rate limiters, keyed by the address of the file name, the line number and a hash of the subject (0 if absent). Even
+    /// suppressed records need a lookup, so the key must be cheap to build and compare.
     kinds: BTreeMap<(usize, u32, u64), Kind>,
     hasher: RandomState,
     left_out: u64,
 }
 
-/// The latest lines of the log.
+/// A ring buffer of the most recent log lines.
 #[derive(Default)]
 pub struct LogRing {
     lines: Mutex<Lines>,
-    /// Wakes the loop that sends the lines to monitors.
+    /// Wakes the event loop, which forwards lines to monitors.
     waker: OnceLock<Wake>,
-    /// Whether the next line must wake it.
+    /// Whether the next line must wake the event loop.
     watched: AtomicBool,
-    /// The most detailed level that a monitor follows.
+    /// The most verbose level requested by any monitor.
     followed: AtomicU8,
 }
 
 impl LogRing {
-    /// An empty ring.
+    /// Creates an empty ring.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Whether to write a record of this library. The returned value belongs at the end of its text. Other records, and
-    /// lines for debugging that a monitor follows, are always written.
+    /// Applies rate limiting to a record. Returns a suffix to append to the message, or `None` if the record should be
+    /// suppressed.
+    ///
+    /// Records from other crates, and debug records that a monitor has requested, are always admitted.
     pub fn admit(&self, now: Instant, record: &::log::Record<'_>) -> Option<String> {
         let place = record.file_static().zip(record.line());
         let is_ours = record.target().starts_with("serfling");
@@ -167,12 +171,12 @@ impl LogRing {
         })
     }
 
-    /// Number of records that [`admit`](Self::admit) has refused.
+    /// Number of records that [`admit`](Self::admit) has suppressed.
     pub fn left_out(&self) -> u64 {
         lock(&self.lines).left_out
     }
 
-    /// Adds a line and drops the oldest one if the ring is full.
+    /// Appends a line, evicting the oldest line if the ring is full.
     pub fn push(&self, level: Level, about: Option<u64>, text: &str) {
         let mut lines = lock(&self.lines);
         if lines.kept.len() == RING_LINES {
@@ -194,35 +198,35 @@ impl LogRing {
         }
     }
 
-    /// Sets the function to call for the first line after each [`watch`](Self::watch). Only the first call has an
+    /// Sets the callback that is invoked for the first line after each [`watch`](Self::watch). Only the first call has an
     /// effect.
     pub(crate) fn set_waker(&self, wake: Wake) {
         let _ = self.waker.set(wake);
     }
 
-    /// Sets the most detailed level that a monitor follows; `None` without monitors.
+    /// Sets the most verbose level requested by any monitor, or `None` if there are no monitors.
     pub(crate) fn follow(&self, level: Option<Level>) {
         let level = level.map_or(0, |level| level as u8);
         self.followed.store(level, Ordering::Relaxed);
     }
 
-    /// Announces that the loop is about to sleep. It must check [`next_number`](Self::next_number) once more after
-    /// this.
+    /// Arms the waker before the event loop sleeps. To avoid a lost wakeup, the caller must check
+    /// [`next_number`](Self::next_number) again afterward.
     pub(crate) fn watch(&self) {
         self.watched.store(true, Ordering::SeqCst);
     }
 
-    /// Announces that the loop is awake.
+    /// Disarms the waker while the event loop is running.
     pub(crate) fn unwatch(&self) {
         self.watched.store(false, Ordering::SeqCst);
     }
 
-    /// The number of the next line. Comparing it is a cheap way to find out whether there are new lines.
+    /// Returns the sequence number of the next line, which is a cheap way to check for new lines.
     pub fn next_number(&self) -> u64 {
         lock(&self.lines).next
     }
 
-    /// The lines from `number` on that are still in the ring.
+    /// Returns the buffered lines starting at sequence number `number`.
     pub fn since(&self, number: u64) -> Vec<Line> {
         let lines = &lock(&self.lines).kept;
         let first = lines.front().map_or(0, |line| line.number);
@@ -231,7 +235,7 @@ impl LogRing {
     }
 }
 
-/// Keeps every record as a line, `[INFO] serf: …`, without a time.
+/// Stores every record as a line without a timestamp, such as `[INFO] serf: …`.
 impl ::log::Log for LogRing {
     fn enabled(&self, _: &::log::Metadata<'_>) -> bool {
         true
@@ -246,13 +250,12 @@ impl ::log::Log for LogRing {
     fn flush(&self) {}
 }
 
-/// The RPC client that a record of this library is about.
+/// Returns the RPC client that a record is about, if any.
 pub(crate) fn client_of(record: &::log::Record<'_>) -> Option<u64> {
     record.key_values().get(CLIENT_KEY.into())?.to_u64()
 }
 
-/// Locks a mutex even if a thread panicked while it held the lock. This is only for state that is consistent after
-/// every step.
+/// Locks a mutex, ignoring poisoning. Use this only for state that a panic cannot leave inconsistent.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -281,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn records_become_lines_that_name_their_client() {
+    fn log_records_keep_their_client_id() {
         let ring = LogRing::new();
         let client = ("client", 7);
         let mut record = ::log::Record::builder();
@@ -301,7 +304,7 @@ mod tests {
         assert_eq!(line(1), (Level::Error, Some(7), "[ERR] bye"));
     }
 
-    /// Logs at these times, and returns the numbers of lines left out before each written one.
+    /// Logs at the given times and returns the suppressed count reported by each admitted line.
     fn written(ring: &LogRing, level: Level, at: impl Iterator<Item = Instant>) -> Vec<u64> {
         let mut record = ::log::Record::builder();
         record.target("serfling::serf").level(level);
@@ -318,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lasting_condition_is_told_and_then_summed_up_rarely() {
+    fn repeated_warnings_back_off_exponentially() {
         let (start, ring) = (Instant::now(), LogRing::new());
         let second = |second| start + Duration::from_secs(second);
         let day = (0..24 * 60 * 60 * 10).map(|tenth| start + Duration::from_millis(100) * tenth);
@@ -326,7 +329,7 @@ mod tests {
         assert_eq!(told[..10], [0, 0, 0, 0, 0, 0, 0, 0, 92, 199]);
         assert!((30..50).contains(&told.len()), "{}", told.len());
         assert_eq!(ring.left_out(), 24 * 60 * 60 * 10 - told.len() as u64);
-        // Later it is news again, and one line now and then always is.
+        // The backoff resets after a pause, and infrequent lines are never suppressed.
         let later = 24 * 60 * 60 + PAUSE.as_secs();
         let told = written(&ring, Level::Warn, (later..later + 8).map(second));
         assert_eq!(told[1..], [0; 7]);
@@ -335,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lasts_for_one_hides_no_other() {
+    fn subjects_are_rate_limited_separately() {
         let (now, ring) = (Instant::now(), LogRing::new());
         let admit = |subject: &str| {
             let mut record = ::log::Record::builder();
@@ -350,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn every_member_of_a_large_cluster_has_a_line() {
+    fn info_limit_fits_a_large_cluster() {
         let (now, ring) = (Instant::now(), LogRing::new());
         let lines = std::iter::repeat_n(now, 2 * LINES_MAX as usize);
         assert_eq!(written(&ring, Level::Info, lines).len(), 1024);
@@ -363,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn who_debugs_sees_all_lines_and_nobody_pays_for_them_else() {
+    fn debug_lines_are_unlimited_only_while_monitored() {
         let (now, ring) = (Instant::now(), LogRing::new());
         let lines = || std::iter::repeat_n(now, 5000);
         for (level, count) in [(None, 1024), (Some(Level::Debug), 5000), (None, 0)] {
@@ -373,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn levels_are_read_in_any_case() {
+    fn level_names_are_case_insensitive() {
         assert_eq!(level_of("warn"), Some(Level::Warn));
         assert_eq!(level_of("Err"), Some(Level::Error));
         assert_eq!(level_of("ERROR"), None);

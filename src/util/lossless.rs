@@ -1,28 +1,27 @@
-//! Stores arbitrary bytes as text without losing any.
+//! A lossless encoding of arbitrary bytes as `str`, similar to Python's `surrogateescape`.
 //!
-//! In Serf's protocols, names, tags and the names of events are bytes that are not checked for UTF-8. Changing them would
-//! make them name another node. Here they are `str`, so that they can be stored, compared and sorted, in a form that
-//! represents any bytes:
+//! Serf's protocols treat node names, tags and event names as bytes and do not validate them as UTF-8. A lossy conversion would
+//! turn one node's name into another's. This encoding lets the crate store, compare and sort such values as `str`:
 //!
-//! - valid UTF-8 represents itself;
-//! - any other byte becomes one character of a private range, U+10FE80 to U+10FEFF;
-//! - a character of that range in a text from outside is converted like such bytes itself. So each sequence of bytes
-//!   has exactly one form, and each form represents one sequence.
+//! - Valid UTF-8 encodes as itself.
+//! - Each invalid byte maps to one character in the private use range U+10FE80 to U+10FEFF.
+//! - If the input contains a character from that range, its UTF-8 bytes are escaped in the same way. Every byte sequence
+//!   therefore has exactly one encoding, and every encoding decodes to one byte sequence.
 //!
-//! [`from_bytes`] and [`to_bytes`] convert at the borders; [`shown`] makes text for people and JSON.
+//! [`from_bytes`] and [`to_bytes`] convert at the I/O boundary, and [`shown`] produces text for display and JSON.
 
 use std::borrow::Cow;
 
-/// Represents the byte 0x80.
+/// Escape character for the byte 0x80.
 const FIRST: char = '\u{10fe80}';
-/// Represents the byte 0xff.
+/// Escape character for the byte 0xff.
 const LAST: char = '\u{10feff}';
-/// The first bytes of these characters in UTF-8. A text without them represents itself, which is the normal case.
+/// UTF-8 prefix shared by all escape characters. Text without this prefix encodes as itself, which is the common case.
 const LEAD: [u8; 2] = [0xf4, 0x8f];
-/// Replaces a byte that is not text in output for people.
+/// Replaces invalid bytes in human-readable output.
 const REPLACEMENT: char = char::REPLACEMENT_CHARACTER;
 
-/// The form for these bytes.
+/// Encodes arbitrary bytes.
 pub fn from_bytes(bytes: &[u8]) -> Cow<'_, str> {
     match std::str::from_utf8(bytes) {
         Ok(text) if is_plain(bytes) => Cow::Borrowed(text),
@@ -30,7 +29,7 @@ pub fn from_bytes(bytes: &[u8]) -> Cow<'_, str> {
     }
 }
 
-/// The form for a text from outside.
+/// Encodes external text, which may itself contain escape characters.
 pub fn from_text(text: &str) -> Cow<'_, str> {
     if is_plain(text.as_bytes()) {
         Cow::Borrowed(text)
@@ -39,7 +38,7 @@ pub fn from_text(text: &str) -> Cow<'_, str> {
     }
 }
 
-/// The bytes that a text represents.
+/// Decodes `text` to the original bytes.
 pub fn to_bytes(text: &str) -> Cow<'_, [u8]> {
     if is_plain(text.as_bytes()) {
         return Cow::Borrowed(text.as_bytes());
@@ -54,7 +53,7 @@ pub fn to_bytes(text: &str) -> Cow<'_, [u8]> {
     Cow::Owned(bytes)
 }
 
-/// The number of bytes that a text represents.
+/// Returns the decoded length of `text`, in bytes.
 pub fn bytes_len(text: &str) -> usize {
     if is_plain(text.as_bytes()) {
         text.len()
@@ -65,7 +64,7 @@ pub fn bytes_len(text: &str) -> usize {
     }
 }
 
-/// A text for people, with U+FFFD for each byte that is not text.
+/// Decodes `text` for display, replacing each invalid UTF-8 byte with U+FFFD.
 pub fn shown(text: &str) -> Cow<'_, str> {
     if is_plain(text.as_bytes()) {
         return Cow::Borrowed(text);
@@ -81,7 +80,7 @@ pub fn shown(text: &str) -> Cow<'_, str> {
     Cow::Owned(shown)
 }
 
-/// The original text; `None` if some of the bytes are not text.
+/// Decodes `text`, or returns `None` if the original bytes are not valid UTF-8.
 pub fn to_text(text: &str) -> Option<Cow<'_, str>> {
     match to_bytes(text) {
         Cow::Borrowed(_) => Some(Cow::Borrowed(text)),
@@ -89,21 +88,21 @@ pub fn to_text(text: &str) -> Option<Cow<'_, str>> {
     }
 }
 
-/// The byte that a character represents; `None` for ordinary text.
+/// Returns the byte that an escape character stands for, or `None` for an ordinary character.
 pub fn byte_of(char: char) -> Option<u8> {
     (FIRST..=LAST)
         .contains(&char)
         .then_some((u32::from(char) & 0xff) as u8)
 }
 
-/// Whether the text represents itself. May return `false` although it does.
+/// Whether `bytes` is free of escape characters. False negatives are possible.
 #[inline]
 pub fn is_plain(bytes: &[u8]) -> bool {
-    // Encoded numbers have the first byte often, but not both.
+    // The first prefix byte is common in encoded numbers, but the full prefix is not.
     is_ascii(bytes) || !has_lead(bytes) || !bytes.windows(LEAD.len()).any(|some| some == LEAD)
 }
 
-/// Whether the first byte of [`LEAD`] is there. Sixteen bytes are compared at once, the last ones again if they overlap the others.
+/// Whether `bytes` contains the first byte of [`LEAD`]. Compares 16 bytes at a time, with an overlapping final chunk.
 fn has_lead(bytes: &[u8]) -> bool {
     let has = |some: &[u8; 16]| {
         some.iter()
@@ -115,13 +114,12 @@ fn has_lead(bytes: &[u8]) -> bool {
     }
 }
 
-/// Whether it is ASCII. This is called at least twice for every text, and is faster for short ones than the standard
-/// library's function.
+/// An ASCII check that is faster than the standard library's on short inputs. It runs at least twice for every string.
 #[inline]
 fn is_ascii(bytes: &[u8]) -> bool {
     const HIGH: u64 = 0x8080_8080_8080_8080;
     if let Some(last) = bytes.last_chunk::<8>() {
-        // The last eight bytes are checked again if they overlap the others.
+        // The final chunk may overlap the preceding chunk.
         let (eights, _) = bytes.as_chunks::<8>();
         let all = eights.iter().fold(u64::from_ne_bytes(*last), |all, eight| {
             all | u64::from_ne_bytes(*eight)
@@ -138,7 +136,7 @@ fn is_ascii(bytes: &[u8]) -> bool {
 fn escape(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len() + 16);
     let push = |text: &mut String, byte: u8| {
-        // Bytes below 0x80 are always text.
+        // Bytes below 0x80 are always valid UTF-8 and never reach this point.
         let place = u32::from(byte) - 0x80;
         text.extend(char::from_u32(u32::from(FIRST) + place));
     };
@@ -165,7 +163,7 @@ mod tests {
 
     use super::*;
 
-    /// Bytes that are often close to the special cases.
+    /// Generates byte strings biased toward the edge cases.
     fn bytes() -> impl Strategy<Value = Vec<u8>> {
         let piece = prop_oneof![
             ".{0,5}".prop_map(String::into_bytes),
@@ -179,26 +177,26 @@ mod tests {
 
     proptest! {
         #[test]
-        fn all_bytes_come_back(bytes in bytes()) {
+        fn arbitrary_bytes_round_trip(bytes in bytes()) {
             let text = from_bytes(&bytes);
             prop_assert_eq!(&*to_bytes(&text), &*bytes);
             prop_assert_eq!(bytes_len(&text), bytes.len());
         }
 
         #[test]
-        fn other_bytes_are_another_text(one in bytes(), other in bytes()) {
+        fn encoding_is_injective(one in bytes(), other in bytes()) {
             prop_assert_eq!(from_bytes(&one) == from_bytes(&other), one == other);
         }
 
         #[test]
-        fn text_is_as_it_was(text in "[^\u{10fe80}-\u{10feff}]{0,20}") {
+        fn valid_utf8_encodes_as_itself(text in "[^\u{10fe80}-\u{10feff}]{0,20}") {
             prop_assert_eq!(&*from_bytes(text.as_bytes()), &*text);
             prop_assert_eq!(&*shown(&text), &*text);
         }
     }
 
     #[test]
-    fn ascii_of_any_length_is_known_for_it() {
+    fn is_ascii_checks_every_position() {
         for length in 0..40 {
             let mut bytes = vec![b'x'; length];
             assert!(is_ascii(&bytes));

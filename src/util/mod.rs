@@ -1,4 +1,4 @@
-//! Tools that know nothing of clusters.
+//! General-purpose utilities with no knowledge of clusters.
 
 #[cfg(any(feature = "gossip", feature = "mdns"))]
 pub(crate) mod backoff;
@@ -10,7 +10,7 @@ pub(crate) mod sort;
 #[cfg(feature = "gossip")]
 pub(crate) mod token_bucket;
 
-// The crate's root re-exports these for embedders.
+// Re-exported from the crate root for embedding applications.
 pub mod address;
 pub mod log_ring;
 #[cfg(any(feature = "client", feature = "rpc"))]

@@ -1,45 +1,44 @@
-//! Makes text from other nodes harmless for a terminal and for the log.
+//! Escapes untrusted text to prevent terminal and log injection.
 //!
-//! Names, tags, payloads, log lines and errors come from other nodes, or from a server that only claims to be an agent.
-//! A raw control character in them can move the cursor, set the window's title, fill the clipboard or make the terminal
-//! type, and a newline forges a line of the log. All output of commands and all lines of the log pass through here.
-//! Printable text stays the same to the byte, tabs included.
+//! Names, tags, payloads, log lines and errors come from other nodes, or from a server that may be impersonating an agent. Raw
+//! control characters in such text can move the cursor, set the window title, overwrite the clipboard or inject keystrokes, and
+//! a newline can forge a log entry. All command output and all log lines pass through this module. Printable text, including
+//! tabs, is left unchanged.
 //!
-//! Control characters (C0, DEL and C1) are escaped, and so are the marks that reverse the direction of text. A newline
-//! is kept in text that may have several lines, such as a payload. Where a line is one member or one answer it is
-//! escaped, so that no text can fake another line. Bytes that are not UTF-8 are shown as `\xNN`.
+//! Control characters (C0, DEL and C1) and bidirectional overrides are escaped. Newlines are kept in multiline text such as
+//! payloads, but escaped wherever a line represents one member or one response. Invalid UTF-8 bytes are shown as `\xNN`.
 
 use std::borrow::Cow;
 use std::fmt::{self, Write};
 
 use crate::util::lossless;
 
-/// Escapes a text that may have several lines.
+/// Escapes text that may span multiple lines.
 pub(crate) fn text(text: &str) -> Cow<'_, str> {
     escaped(text, |char, next| {
         matches!(char, '\n' | '\t') || char == '\r' && next == Some('\n')
     })
 }
 
-/// Escapes a text that must stay on one line.
+/// Escapes text that must stay on a single line.
 pub(crate) fn line(text: &str) -> Cow<'_, str> {
     escaped(text, |char, _| char == '\t')
 }
 
-/// Escapes a line of the log. It may go on in indented lines, which can't be mistaken for other entries.
+/// Escapes a log entry. Indented continuation lines are allowed because they cannot be mistaken for new entries.
 pub(crate) fn entry(text: &str) -> Cow<'_, str> {
     escaped(text, |char, next| {
         char == '\t' || char == '\n' && next == Some('\t')
     })
 }
 
-/// Escapes a text that must fit into cells of known width.
+/// Escapes text for a fixed-width table cell.
 #[cfg(feature = "top")]
 pub(crate) fn cell(text: &str) -> Cow<'_, str> {
     escaped(text, |_, _| false)
 }
 
-/// Escapes bytes that are probably text, perhaps of several lines.
+/// Escapes bytes that are expected to be text, possibly spanning multiple lines.
 pub(crate) fn bytes(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -51,7 +50,7 @@ pub(crate) fn bytes(bytes: &[u8]) -> String {
     out
 }
 
-/// Bytes that are probably text. They are converted only if they are shown, as the log refuses many lines.
+/// Formats bytes as text lazily, so that suppressed log lines do not pay for the conversion.
 pub(crate) struct Lossy<'a>(pub(crate) &'a [u8]);
 
 impl fmt::Debug for Lossy<'_> {
@@ -60,7 +59,7 @@ impl fmt::Debug for Lossy<'_> {
     }
 }
 
-/// Quotes a text as Go's `%q` and `%#v` do.
+/// Quotes a string like Go's `%q` and `%#v`.
 pub(crate) fn quoted(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 2);
     out.push('"');
@@ -80,17 +79,17 @@ pub(crate) fn quoted(text: &str) -> String {
     out
 }
 
-/// Whether Go prints the character unescaped within quotes. Go decides by Unicode's categories, of which the standard
-/// library shows only some.
+/// Whether Go leaves the character unescaped in a quoted string. Go uses Unicode categories, which Rust's standard library
+/// exposes only in part.
 fn is_printable(char: char) -> bool {
-    // Go prints combining marks unescaped. Rust escapes them only at the beginning of a text.
+    // Go prints combining marks unescaped. Rust escapes them only at the start of a string, hence the prefix.
     let mut with_letter = String::from("a");
     with_letter.push(char);
     with_letter.escape_debug().nth(1) == Some(char)
 }
 
 fn escaped(text: &str, keep: impl Fn(char, Option<char>) -> bool) -> Cow<'_, str> {
-    // Nearly all texts are plain, and each line of the log comes here.
+    // Fast path: every log line passes through here, and nearly all are printable ASCII.
     let is_plain = text.bytes().all(|byte| matches!(byte, b' '..=b'~'));
     if is_plain || !text.chars().any(is_dangerous) {
         return Cow::Borrowed(text);
@@ -112,7 +111,7 @@ fn is_dangerous(char: char) -> bool {
     is_control(char) || lossless::byte_of(char).is_some()
 }
 
-/// Whether a terminal acts on the character instead of showing it.
+/// Whether a terminal interprets the character instead of displaying it.
 pub(crate) fn is_control(char: char) -> bool {
     char.is_control() || matches!(char, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
@@ -133,7 +132,7 @@ fn escape(out: &mut String, char: char) {
 }
 
 fn push(out: &mut String, text: fmt::Arguments<'_>) {
-    // Writing to a string can't fail.
+    // Writing to a `String` cannot fail.
     let _ = out.write_fmt(text);
 }
 
@@ -144,7 +143,7 @@ mod tests {
     const HARMLESS: &str = "n1 é 日本 \u{1f980} e\u{301} \u{200f}שלום |\\\"<>&~";
 
     #[test]
-    fn printable_text_stays_as_it_is() {
+    fn printable_text_is_unchanged() {
         for escaped in [text(HARMLESS), line(HARMLESS)] {
             assert!(matches!(escaped, Cow::Borrowed(HARMLESS)), "{escaped}");
         }
@@ -176,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_dangerous_is_left_of_any_character() {
+    fn no_dangerous_character_survives_escaping() {
         for char in (0..=0x2_0000).filter_map(char::from_u32) {
             let raw = format!("a{char}b");
             for escaped in [text(&raw), line(&raw), quoted(&raw).into()] {
@@ -190,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn quotes_are_gos() {
+    fn quoting_matches_go() {
         for (raw, shown) in [
             ("n1", "\"n1\""),
             ("a\"b\\'", "\"a\\\"b\\\\'\""),

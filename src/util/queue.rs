@@ -1,11 +1,11 @@
-//! Pops from a queue, and frees the memory that it needed during a burst.
+//! Releases the memory that a queue allocated during a burst.
 
 use std::collections::VecDeque;
 
-/// Capacity that an empty queue keeps.
+/// Maximum capacity retained by an empty queue.
 const KEPT: usize = 64;
 
-/// Pops the next item. An empty queue keeps little memory.
+/// Pops the front item. If the queue is empty and has excess capacity, frees its allocation.
 pub(crate) fn pop_and_shrink<T>(queue: &mut VecDeque<T>) -> Option<T> {
     let next = queue.pop_front();
     if next.is_none() && queue.capacity() > KEPT {
@@ -19,7 +19,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn room_is_given_back_when_all_is_taken() {
+    fn drained_queue_releases_excess_capacity() {
         let mut queue: VecDeque<usize> = (0..10 * KEPT).collect();
         let taken: Vec<usize> = std::iter::from_fn(|| pop_and_shrink(&mut queue)).collect();
         assert_eq!(taken, (0..10 * KEPT).collect::<Vec<_>>());

@@ -1,36 +1,36 @@
-//! A key as text, such as the auth key of RPC clients.
+//! Secret strings, such as the RPC auth token.
 //!
-//! A [`Secret`] is zeroed when it is dropped, `Debug` never prints it, and it is compared in constant time. Other copies remain:
-//! a process can't zero its arguments and its environment, and socket buffers keep received bytes until they are overwritten.
+//! A [`Secret`] is zeroed on drop, redacted in `Debug` output and compared in constant time. Other copies may remain in memory:
+//! the process cannot clear its arguments or environment, and socket buffers hold received bytes until they are overwritten.
 
 use std::fmt;
 
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
-/// A key as text.
+/// A secret string, such as an auth token.
 #[derive(Clone, Default)]
 pub struct Secret(Zeroizing<String>);
 
 impl Secret {
-    /// The key itself.
+    /// Exposes the secret.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// Whether there is no key.
+    /// Whether the secret is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether these bytes are the key.
+    /// Compares `bytes` with the secret in constant time.
     pub fn matches(&self, bytes: &[u8]) -> bool {
         self.0.as_bytes().ct_eq(bytes).into()
     }
 }
 
 impl fmt::Debug for Secret {
-    /// Neither the key nor its length is printed.
+    /// Reveals neither the secret nor its length.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Secret")
     }
@@ -45,7 +45,7 @@ impl PartialEq for Secret {
 impl Eq for Secret {}
 
 impl From<String> for Secret {
-    /// Takes over the memory of the text, so that no copy remains.
+    /// Takes ownership of the allocation, so no copy is left behind.
     fn from(text: String) -> Self {
         Self(Zeroizing::new(text))
     }
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_same_key_matches_and_none_is_shown() {
+    fn secret_matches_exactly_and_is_redacted() {
         let key = Secret::from("secret");
         assert!(key.matches(b"secret") && key == "secret".into());
         for other in ["", "secre", "secrets", "Secret"] {

@@ -1,12 +1,14 @@
-//! A hierarchical timer wheel: it sets, cancels and fires each timer in constant time.
+//! A hierarchical timer wheel with O(1) insertion, cancellation and expiry.
 //!
-//! Time is counted in ticks of 1 ms from the wheel's start. Each level has 64 slots, and a slot of level `n` spans 64^n
-//! ticks. A timer waits in the level of the highest digit (in base 64) in which its tick differs from the current one,
-//! and moves down as its time approaches. So its slot follows from both ticks.
+//! Time is measured in 1 ms ticks since the wheel's start. Each level has 64 slots, and a slot at level `n` spans 64^n ticks. A
+//! timer is stored at the level of the most significant base-64 digit in which its tick differs from the current tick, and
+//! cascades to lower levels as its deadline approaches. A timer's slot can therefore always be derived from those two ticks.
 //!
-//! Invariants: a timer never fires early or twice; deadlines are rounded up to the next tick; timers fire in the order
-//! of their ticks. All timers of a level are in its current turn and not before its current slot, which only level 0
-//! uses: for timers that are due. So the first occupied slot of the lowest occupied level is the next one.
+//! Deadlines are rounded up to the next tick. Timers fire in tick order, and never early or twice.
+//!
+//! Invariant: all timers at a level belong to that level's current rotation and lie at or after its current slot. Only level 0
+//! uses its current slot, for timers that are due. The first occupied slot of the lowest occupied level is therefore the next to
+//! expire.
 
 use std::time::{Duration, Instant};
 
@@ -14,14 +16,14 @@ use slab::Slab;
 
 const SLOT_BITS: u32 = 6;
 const SLOTS: usize = 1 << SLOT_BITS;
-/// Enough for all ticks.
+/// Enough levels to cover every `u64` tick.
 const LEVELS: usize = u64::BITS.div_ceil(SLOT_BITS) as usize;
-/// An empty wheel with room for more timers than this frees its memory.
+/// An empty wheel frees its memory if its capacity exceeds this many timers.
 const KEPT_ENTRIES_MAX: usize = 1024;
-/// Most timers of a slot that are compared to find the next one.
+/// Maximum number of timers in a slot that are scanned to find the exact next deadline.
 const COMPARED_MAX: usize = 16;
 
-/// Identifies a timer. The key of a timer that has fired or was cancelled never matches a later one.
+/// Identifies a timer. The key of an expired or canceled timer never matches a later timer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TimerKey {
     index: usize,
@@ -32,7 +34,7 @@ pub struct TimerKey {
 struct Entry<T> {
     generation: u32,
     tick: u64,
-    /// Its place in its slot.
+    /// Index of this entry within its slot.
     at: usize,
     value: T,
 }
@@ -41,18 +43,18 @@ struct Entry<T> {
 #[derive(Debug)]
 pub struct TimerWheel<T> {
     start: Instant,
-    /// The current tick. No timer is before it.
+    /// The current tick. No timer has an earlier tick.
     tick: u64,
     entries: Slab<Entry<T>>,
-    /// The timers in each slot, level by level, up to the last slot that was used.
+    /// Entry indices for each slot, ordered by level. Grows on demand up to the highest slot used.
     slots: Vec<Vec<usize>>,
-    /// For each level one bit for each slot that is not empty.
+    /// Bitmap of the occupied slots at each level.
     occupied: [u64; LEVELS],
     generation: u32,
 }
 
 impl<T> TimerWheel<T> {
-    /// An empty wheel whose time starts at `start`.
+    /// Creates an empty wheel with tick 0 at `start`.
     pub const fn new(start: Instant) -> Self {
         Self {
             start,
@@ -90,14 +92,14 @@ impl<T> TimerWheel<T> {
         TimerKey { index, generation }
     }
 
-    /// Cancels a timer and returns its value; `None` if it has fired or was cancelled before.
+    /// Cancels a timer and returns its value, or `None` if the timer has already fired or been canceled.
     pub fn cancel(&mut self, key: TimerKey) -> Option<T> {
         let entry = self.entries.get(key.index)?;
         let is_set = entry.generation == key.generation;
         is_set.then(|| self.unlink(key.index))
     }
 
-    /// The next timer whose deadline is not after `now`. Call this until it returns `None`.
+    /// Removes and returns the next timer that is due at `now`. Call this until it returns `None`.
     pub fn pop_expired(&mut self, now: Instant) -> Option<T> {
         let now = now.saturating_duration_since(self.start).as_millis() as u64;
         while let Some((slot, first)) = self.next_slot().filter(|(_, first)| *first <= now) {
@@ -115,8 +117,10 @@ impl<T> TimerWheel<T> {
         None
     }
 
-    /// A time to look again, which is never later than the next timer. It is exact, unless the next timer shares its
-    /// slot with many others: then it may be the time when they move down a level.
+    /// Returns a lower bound on the next deadline.
+    ///
+    /// The result is exact unless the next timer is in a crowded slot, in which case it may be the time at which that slot
+    /// cascades.
     pub fn next_deadline(&self) -> Option<Instant> {
         let (slot, first) = self.next_slot()?;
         let timers = &self.slots[slot];
@@ -127,7 +131,7 @@ impl<T> TimerWheel<T> {
         self.start.checked_add(Duration::from_millis(tick))
     }
 
-    /// The number of the first occupied slot, and its first tick.
+    /// Returns the index of the first occupied slot and the tick at which that slot starts.
     fn next_slot(&self) -> Option<(usize, u64)> {
         let level = self.occupied.iter().position(|slots| *slots != 0)?;
         let slot = self.occupied[level].trailing_zeros() as usize;
@@ -136,7 +140,7 @@ impl<T> TimerWheel<T> {
         Some((level * SLOTS + slot, (turn | slot as u64) << shift))
     }
 
-    /// The slot of a timer.
+    /// Returns the index of the slot for a timer that expires at `tick`.
     const fn slot_of(&self, tick: u64) -> usize {
         let level = (tick ^ self.tick | 1).ilog2() / SLOT_BITS;
         level as usize * SLOTS + (tick >> (level * SLOT_BITS)) as usize % SLOTS
@@ -153,7 +157,7 @@ impl<T> TimerWheel<T> {
         self.slots[slot].push(index);
     }
 
-    /// Removes an entry, whose place in its slot the last one takes.
+    /// Removes an entry, moving the slot's last entry into its position.
     fn unlink(&mut self, index: usize) -> T {
         let Entry {
             tick, at, value, ..
@@ -167,7 +171,7 @@ impl<T> TimerWheel<T> {
             self.occupied[slot / SLOTS] &= !(1 << (slot % SLOTS));
         }
         if self.entries.is_empty() && self.entries.capacity() > KEPT_ENTRIES_MAX {
-            // Keys stay unique, as generations continue.
+            // Keys remain unique because the generation counter is not reset.
             (self.entries, self.slots) = (Slab::new(), Vec::new());
         }
         value
@@ -206,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn few_timers_cause_no_wake_up_but_their_own() {
+    fn next_deadline_is_exact_for_sparse_slots() {
         let start = Instant::now();
         let mut wheel = TimerWheel::new(start);
         for at in [5000, 4999, 300_000] {
@@ -219,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_a_tick_round_up() {
+    fn deadlines_round_up_to_next_tick() {
         let start = Instant::now();
         let mut wheel = TimerWheel::new(start);
         wheel.insert(start + Duration::from_micros(1001), 1);
@@ -253,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hundred_thousand_timers_give_their_memory_back() {
+    fn drained_wheel_releases_memory() {
         let start = Instant::now();
         let mut wheel = TimerWheel::new(start);
         for at in 0..100_000 {
@@ -312,7 +316,7 @@ mod tests {
                         let mut want: Vec<_> = due.keys().copied().collect();
                         let mut got: Vec<_> =
                             fired.iter().map(|id| *due.keys().find(|(_, want)| want == id).unwrap()).collect();
-                        // Timers fire in the order of their ticks; those of the same tick in any order.
+                        // Timers fire in tick order. The order within a tick is unspecified.
                         prop_assert!(got.is_sorted_by_key(|(at, _)| *at));
                         got.sort_unstable();
                         want.sort_unstable();

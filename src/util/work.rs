@@ -1,33 +1,37 @@
-//! Shares of the loop's time.
+//! Cooperative time slicing for the event loop.
 //!
-//! One loop serves all clients and nodes. **A loop over foreign items does one, then asks whether its [`Share`] is over. The rest
-//! waits for the next turn.** A share is measured, not estimated. It decides only when the others have their turn: limits in bytes and
-//! numbers, which are the same on every machine, decide what is refused.
+//! A single event loop serves all clients and peers. **Loops over untrusted input process one item, then check whether their
+//! time slice ([`TimeSlice`]) has expired. Remaining work is deferred to the next event loop iteration.**
+//!
+//! Time slices are measured with a clock rather than estimated from costs. They only decide when to yield. Whether input is
+//! rejected depends on byte and count limits, which are the same on every host.
 
 use std::time::{Duration, Instant};
 
-/// Time per turn for each kind of work that others cause, such as packets, streams, all clients, and requests that may take long.
-pub const TURN_SHARE: Duration = Duration::from_millis(1);
-/// Time for one client before the others have their turn. So if a hundred clients send as much as they can, a single request of
-/// another waits for a few milliseconds.
-pub const CLIENT_SHARE: Duration = Duration::from_micros(50);
-/// What a question takes in simulated time.
+/// Time slice per event loop iteration for each class of externally triggered work, such as packets, streams, all clients
+/// together, and expensive requests.
+pub const TURN_SLICE: Duration = Duration::from_millis(1);
+/// Time slice for a single client. Even with 100 clients sending at full speed, another client's request waits only a few
+/// milliseconds.
+pub const CLIENT_SLICE: Duration = Duration::from_micros(50);
+/// Simulated time that elapses per expiry check.
 const SIMULATED: Duration = Duration::from_micros(2);
 
-/// Measures [shares](Share). The owner of the loop hands it down once, as protocol cores read no clock themselves.
+/// The time source for [time slices](TimeSlice). The event loop's owner injects it once, because the protocol cores never read the
+/// system clock directly.
 #[derive(Debug, Clone, Copy, Default)]
 pub enum Clock {
-    /// Each question takes two microseconds, so that a simulation repeats itself.
+    /// Advances by 2 µs per expiry check, which keeps simulations deterministic.
     #[default]
     Simulated,
-    /// The system's clock: `Instant::now`.
+    /// A real clock, normally `Instant::now`.
     Real(fn() -> Instant),
 }
 
 impl Clock {
-    /// A share of this time. It begins with the first question.
-    pub const fn share(self, time: Duration) -> Share {
-        Share {
+    /// Creates a time slice of the given length, which starts at the first expiry check.
+    pub const fn share(self, time: Duration) -> TimeSlice {
+        TimeSlice {
             clock: self,
             time,
             every: 1,
@@ -37,9 +41,9 @@ impl Clock {
     }
 }
 
-/// The time that some work may take before others have their turn.
+/// A time slice: how long a task may run before it must yield.
 #[derive(Debug, Clone, Copy)]
-pub struct Share {
+pub struct TimeSlice {
     clock: Clock,
     time: Duration,
     every: u32,
@@ -47,8 +51,8 @@ pub struct Share {
     began: Option<Instant>,
 }
 
-impl Share {
-    /// Looks at the clock only after so many items: for those that take less than two microseconds.
+impl TimeSlice {
+    /// Reads the clock only once per `items` items. Use this for items that take less than 2 µs.
     #[must_use]
     pub const fn every(self, items: u32) -> Self {
         Self {
@@ -57,7 +61,8 @@ impl Share {
         }
     }
 
-    /// Begins now, unless it has begun, and not with the first question: for items that may take long.
+    /// Starts the time slice now instead of at the first expiry check, unless it has already started. Use this when a single
+    /// item may be expensive.
     #[must_use]
     pub fn begun(self) -> Self {
         let began = match self.clock {
@@ -67,7 +72,7 @@ impl Share {
         Self { began, ..self }
     }
 
-    /// Whether the others have their turn now. Ask this after each item, so that every turn makes progress.
+    /// Whether the time slice has expired. Call this after each item, so that every event loop iteration makes progress.
     pub fn is_over(&mut self) -> bool {
         self.items += 1;
         if !self.items.is_multiple_of(self.every) {
@@ -83,10 +88,10 @@ impl Share {
     }
 }
 
-/// A clock by which everything takes longer than a share.
+/// A clock that sleeps on every read, so that any work overruns its time slice.
 #[cfg(test)]
 pub(crate) fn late() -> Instant {
-    std::thread::sleep(2 * TURN_SHARE);
+    std::thread::sleep(2 * TURN_SLICE);
     Instant::now()
 }
 
@@ -95,8 +100,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_share_ends_with_its_time_and_begins_with_its_work() {
-        // However long the first item took, the second has its turn.
+    fn time_slice_starts_lazily_and_expires() {
+        // The slice starts at the first check, so the second item runs regardless of how long the first took.
         let mut share = Clock::Real(late).share(Duration::from_millis(1));
         assert_eq!([share.is_over(), share.is_over()], [false, true]);
         let mut share = Clock::Real(late).share(Duration::from_millis(1)).begun();
@@ -109,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_simulated_share_is_a_number_of_items() {
+    fn simulated_time_slice_counts_items() {
         let mut share = Clock::Simulated.share(Duration::from_micros(10)).begun();
         assert_eq!((1..).find(|_| share.is_over()), Some(5));
     }

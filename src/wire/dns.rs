@@ -1,9 +1,9 @@
-//! Messages of DNS (RFC 1035), for members by name and for multicast DNS.
+//! The DNS wire format (RFC 1035), used for member lookups and multicast DNS.
 //!
-//! Any machine can send them, and a few bytes can stand for long names, as names point to others. So a name is limited while
-//! it is read, and callers choose how many questions and records they read. Nothing here costs more than the bytes that it
-//! reads or writes. In particular the [`Writer`] does not search for names to compress: callers [point](Owner::At) to a
-//! name that they wrote before.
+//! Messages are untrusted, and name compression lets a few bytes expand into a long name. Names are therefore length-checked
+//! while being read, and callers choose how many questions and records to parse. Every operation is linear in the bytes it reads
+//! or writes. In particular, the [`Writer`] does not search for names to compress: callers explicitly [point](Owner::At) to a
+//! name that they wrote earlier.
 
 #[cfg(test)]
 mod tests;
@@ -14,21 +14,21 @@ use std::net::IpAddr;
 
 /// The size of a header, in bytes. The first question follows it.
 pub(crate) const HEADER_BYTES: usize = 12;
-/// Longest name, in bytes as it is sent without pointers.
+/// Maximum length of an uncompressed name in wire format, in bytes.
 pub(crate) const NAME_BYTES_MAX: usize = 255;
-/// Longest label of a name, in bytes.
+/// Maximum length of a label, in bytes.
 pub(crate) const LABEL_BYTES_MAX: usize = 63;
-/// Most pointers in a name. An honest one has fewer than labels.
+/// Maximum number of compression pointers in a name. A legitimate name has fewer pointers than labels.
 const POINTERS_MAX: usize = NAME_BYTES_MAX / 2;
-/// The first two bits of a pointer; the other 14 say where in the message the name continues.
+/// The top two bits of a compression pointer. The other 14 bits are the offset at which the name continues.
 const POINTER: u16 = 0xc000;
 
-/// The class of the internet's names.
+/// The `IN` class.
 pub(crate) const INTERNET: u16 = 1;
-/// The class of a question for any.
+/// The `ANY` class, valid only in questions.
 pub(crate) const ANY_CLASS: u16 = 255;
 
-/// Types of records, and `ANY` in questions.
+/// Record types, plus the `ANY` query type.
 pub(crate) mod kind {
     pub(crate) const A: u16 = 1;
     pub(crate) const SOA: u16 = 6;
@@ -40,7 +40,7 @@ pub(crate) mod kind {
     pub(crate) const ANY: u16 = 255;
 }
 
-/// Bits of a header.
+/// Header flag bits.
 pub(crate) mod flag {
     pub(crate) const RESPONSE: u16 = 0x8000;
     pub(crate) const OPCODE: u16 = 0x7800;
@@ -50,13 +50,13 @@ pub(crate) mod flag {
     pub(crate) const RCODE: u16 = 0x000f;
 }
 
-/// A name: its labels as they are sent, each after its length, with a zero at the end. Letters' case does not matter when
-/// names are compared, but is kept.
+/// A domain name in uncompressed wire format: length-prefixed labels followed by a zero byte. Names preserve case but compare
+/// case-insensitively.
 #[derive(Debug, Clone)]
 pub(crate) struct Name(Vec<u8>);
 
 impl Name {
-    /// The name with these labels, unless one is empty or too long, or all together are.
+    /// Builds a name from labels. Returns `None` if a label is empty or too long, or if the whole name is too long.
     pub(crate) fn new<'a>(labels: impl IntoIterator<Item = &'a [u8]>) -> Option<Self> {
         let mut name = Vec::new();
         for label in labels {
@@ -68,12 +68,12 @@ impl Name {
         (name.len() <= NAME_BYTES_MAX).then_some(Self(name))
     }
 
-    /// The name without labels, above all others.
+    /// Returns the root name, which has no labels.
     pub(crate) fn root() -> Self {
         Self(vec![0])
     }
 
-    /// The same, from labels with dots between them.
+    /// Parses a dotted name, with the same limits as `new`.
     pub(crate) fn from_text(text: &str) -> Option<Self> {
         Self::new(text.split('.').map(str::as_bytes))
     }
@@ -88,17 +88,17 @@ impl Name {
         })
     }
 
-    /// The name as it is sent.
+    /// Returns the name in wire format.
     pub(crate) fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// Its length as it is sent, in bytes.
+    /// Returns the length in wire format, in bytes.
     pub(crate) const fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether this is `parent` with more labels before it.
+    /// Whether this name is a strict subdomain of `parent`.
     pub(crate) fn is_below(&self, parent: &Self) -> bool {
         let mut at = 0;
         let mut starts = self.labels().map(|label| {
@@ -112,7 +112,7 @@ impl Name {
     }
 }
 
-// The lengths of labels are no letters.
+// Length bytes are at most 63, below the ASCII letters, so case folding cannot affect them.
 impl PartialEq for Name {
     fn eq(&self, other: &Self) -> bool {
         self.0.eq_ignore_ascii_case(&other.0)
@@ -127,7 +127,7 @@ impl Hash for Name {
     }
 }
 
-/// The content of a record.
+/// The data (RDATA) of a resource record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Data<'a> {
     /// A or AAAA.
@@ -141,7 +141,7 @@ pub(crate) enum Data<'a> {
         port: u16,
         target: Name,
     },
-    /// Any other type, and its bytes.
+    /// Any other record type, with its raw data.
     Other(u16, Cow<'a, [u8]>),
 }
 
@@ -157,7 +157,7 @@ impl Data<'_> {
         }
     }
 
-    /// Its length as it is sent, in bytes.
+    /// Returns the length in wire format, in bytes.
     pub(crate) fn len(&self) -> usize {
         match self {
             Self::Address(IpAddr::V4(_)) => 4,
@@ -184,7 +184,7 @@ impl Data<'_> {
                         .map(|number| number.to_be_bytes())
                         .as_flattened(),
                 );
-                // Without a pointer (RFC 2782).
+                // SRV targets must not be compressed (RFC 2782).
                 out.extend(&target.0);
             }
             Self::Other(_, bytes) => out.extend(&**bytes),
@@ -192,13 +192,13 @@ impl Data<'_> {
     }
 }
 
-/// The numbers and bits before the questions.
+/// A message header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) id: u16,
     /// See [`flag`].
     pub(crate) flags: u16,
-    /// How many questions, answers, authorities and additional records follow, as the sender says.
+    /// The sender's claimed number of questions, answers, authority records and additional records.
     pub(crate) counts: [u16; 4],
 }
 
@@ -210,17 +210,17 @@ pub(crate) struct Question {
     pub(crate) class: u16,
 }
 
-/// A record.
+/// A resource record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Record<'a> {
     pub(crate) name: Name,
     pub(crate) class: u16,
-    /// Its lifetime, in seconds.
+    /// Time to live, in seconds.
     pub(crate) ttl: u32,
     pub(crate) data: Data<'a>,
 }
 
-/// Reads a message from its beginning. After a `None` the rest is unreadable.
+/// A sequential message parser. Once a method returns `None`, the rest of the message cannot be parsed.
 #[derive(Debug, Clone)]
 pub(crate) struct Reader<'a> {
     message: &'a [u8],
@@ -288,7 +288,7 @@ impl<'a> Reader<'a> {
         Some(u16::from_be_bytes(bytes.try_into().ok()?))
     }
 
-    /// Reads a name, and follows its pointers, each of which leads further back.
+    /// Reads a name, following compression pointers. Each pointer must point strictly backward, which rules out loops.
     fn name(&mut self) -> Option<Name> {
         let mut name = Vec::new();
         let mut labels = self.clone();
@@ -327,7 +327,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// The part of a message that a record belongs to.
+/// The message section that a record belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Section {
     Answer = 1,
@@ -335,15 +335,15 @@ pub(crate) enum Section {
     Additional,
 }
 
-/// The name of a record.
+/// The owner name of a record.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Owner<'a> {
     Name(&'a Name),
-    /// The name that stands at this place of the message.
+    /// A compression pointer to the name at this offset in the message.
     At(u16),
 }
 
-/// Writes a message of limited length: first the questions, then the records in the order of their sections.
+/// Builds a size-limited message. Questions must be written first, followed by records in section order.
 #[derive(Debug)]
 pub(crate) struct Writer {
     bytes: Vec<u8>,
@@ -352,7 +352,7 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    /// A message of at most `bytes_max` bytes.
+    /// Starts a message of at most `bytes_max` bytes.
     pub(crate) fn new(id: u16, flags: u16, bytes_max: usize) -> Self {
         let mut bytes = vec![0; HEADER_BYTES];
         bytes.splice(
@@ -370,7 +370,7 @@ impl Writer {
         }
     }
 
-    /// How many bytes can be added.
+    /// Returns the remaining capacity, in bytes.
     pub(crate) fn room(&self) -> usize {
         self.bytes_max.saturating_sub(self.bytes.len())
     }
@@ -415,18 +415,18 @@ impl Writer {
         fits
     }
 
-    /// Where a name of this length stands that ended the last record, if records can [point](Owner::At) there.
-    pub(crate) fn place_of_last(&self, name: &Name) -> Option<u16> {
+    /// Returns the offset of `name`, which must end the last record, if a [pointer](Owner::At) can reach that offset.
+    pub(crate) fn offset_of_trailing_name(&self, name: &Name) -> Option<u16> {
         let place = u16::try_from(self.bytes.len() - name.len()).ok()?;
         (place & POINTER == 0).then_some(place)
     }
 
-    /// Lets the message have more bytes.
+    /// Raises the size limit by `bytes`.
     pub(crate) const fn raise_limit(&mut self, bytes: usize) {
         self.bytes_max += bytes;
     }
 
-    /// Sets bits of the header.
+    /// Sets flag bits in the header.
     pub(crate) fn set_flags(&mut self, flags: u16) {
         for (byte, bits) in self.bytes.iter_mut().skip(2).zip(flags.to_be_bytes()) {
             *byte |= bits;
@@ -447,7 +447,7 @@ impl Writer {
     }
 }
 
-/// The length of a record as it is sent, in bytes.
+/// Returns the length of a record in wire format, in bytes.
 pub(crate) fn record_bytes(owner: Owner<'_>, data: &Data<'_>) -> usize {
     let owner = match owner {
         Owner::Name(name) => name.len(),

@@ -6,7 +6,7 @@ use super::rpc::{Bytes, QueryEventRecord, Text, push};
 use crate::model::{Member, MemberEvent, QueryEvent, UserEvent};
 use crate::util::msgpack::write_text;
 
-/// `{"Error": "", "Seq": …` up to the number: the start of nearly every header.
+/// The encoding of `{"Error": "", "Seq": …` up to the sequence number, which starts nearly every header.
 pub(crate) const HEADER_WITHOUT_ERROR: &[u8] = b"\x82\xa5Error\xa0\xa3Seq";
 
 /// Appends an unsigned integer in its shortest form.
@@ -14,7 +14,7 @@ pub(crate) fn push_uint(out: &mut Vec<u8>, value: u64) {
     if value < 128 {
         out.push(value as u8);
     } else {
-        // Writing to a vector cannot fail.
+        // Writing to a `Vec` cannot fail.
         let _ = rmp::encode::write_uint(out, value);
     }
 }
@@ -66,7 +66,7 @@ pub(crate) fn push_member_event(out: &mut Vec<u8>, event: &MemberEvent) {
     out.extend_from_slice(b"\x82\xa5Event");
     write_text(out, event.kind.as_str());
     out.extend_from_slice(b"\xa7Members");
-    // Writing to a vector cannot fail.
+    // Writing to a `Vec` cannot fail.
     let _ = rmp::encode::write_array_len(out, event.members.len() as u32);
     event
         .members
@@ -74,7 +74,7 @@ pub(crate) fn push_member_event(out: &mut Vec<u8>, event: &MemberEvent) {
         .for_each(|member| push_member(out, member));
 }
 
-/// Appends a member. Lists can contain thousands, so this does without serde.
+/// Appends a member. This bypasses serde for speed, because lists can contain thousands of members.
 pub(crate) fn push_member(out: &mut Vec<u8>, member: &Member) {
     out.extend_from_slice(b"\x8b\xa4Addr");
     match member.addr {
@@ -94,7 +94,7 @@ pub(crate) fn push_member(out: &mut Vec<u8>, member: &Member) {
     write_text(out, member.status.as_str());
     out.extend_from_slice(b"\xa4Tags");
     let tags = member.tags.iter();
-    // Writing to a vector cannot fail, and tags have less than 64 KiB.
+    // Writing to a `Vec` cannot fail, and tags are smaller than 64 KiB.
     let _ = rmp::encode::write_map_len(out, tags.len() as u32);
     for (key, value) in tags {
         write_text(out, key);
@@ -102,24 +102,24 @@ pub(crate) fn push_member(out: &mut Vec<u8>, member: &Member) {
     }
 }
 
-/// Appends an encoded name and a number.
+/// Appends a pre-encoded field name and an integer value.
 fn push_field(out: &mut Vec<u8>, name: &[u8], value: u64) {
     out.extend_from_slice(name);
     push_uint(out, value);
 }
 
-/// Appends bytes, or nil if there are none.
+/// Appends a byte string, or nil if it is empty.
 fn push_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     if bytes.is_empty() {
         out.push(0xc0);
     } else {
-        // Writing to a vector cannot fail.
+        // Writing to a `Vec` cannot fail.
         let _ = rmp::encode::write_bin(out, bytes);
     }
 }
 
-/// Appends the record of a query with a placeholder of one byte for the ID, which differs between clients. Returns the
-/// position of the ID.
+/// Appends a query record with a one-byte placeholder for the ID, which differs between clients. Returns the offset of the
+/// placeholder.
 pub(crate) fn push_query(out: &mut Vec<u8>, event: &QueryEvent) -> usize {
     let record = QueryEventRecord {
         event: Text::new("query"),
@@ -143,7 +143,7 @@ mod tests {
     use crate::wire::rpc::{self as message, ResponseHeader, UserEventRecord};
 
     #[test]
-    fn a_user_event_is_the_bytes_of_the_type() {
+    fn user_event_encoding_matches_serde() {
         for (name, payload_bytes, ltime) in [
             ("", 0, 0),
             ("deploy", 1, 127),
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_reads_back() {
+    fn encoded_member_round_trips() {
         let long = "x".repeat(200);
         let bytes = lossless::from_bytes(b"\xff\x00");
         let tags = [("role", "web"), ("", ""), ("long", &long), ("raw", &bytes)];
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_are_the_bytes_of_the_type() {
+    fn header_encoding_matches_serde() {
         for (error, seq) in [
             ("", 0),
             ("", 127),
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn lengths_are_those_of_the_bytes() {
+    fn computed_lengths_match_encoding() {
         for shift in 0..64 {
             for value in [(1u64 << shift) - 1, 1 << shift] {
                 let mut bytes = Vec::new();
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn the_id_of_a_query_is_where_it_is_said_to_be() {
+    fn push_query_returns_id_offset() {
         let event = QueryEvent {
             id: QueryId { ltime: 5, id: 9 },
             name: "q".into(),

@@ -1,4 +1,4 @@
-//! Messages that several rooms read or write.
+//! Wire formats shared by several modules.
 
 #[cfg(any(feature = "dns", feature = "mdns"))]
 pub(crate) mod dns;

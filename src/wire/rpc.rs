@@ -14,7 +14,7 @@ use crate::util::lossless;
 use crate::util::msgpack::value::or_zero;
 pub use crate::util::msgpack::value::{Bytes, Payload, Text};
 
-/// Values by text.
+/// A map with string keys.
 pub type Pairs<'a, V = Text<'a>> = BTreeMap<Text<'a>, V>;
 
 /// The only version of the protocol.
@@ -36,7 +36,7 @@ macro_rules! commands {
                 match self { $(Self::$variant => $name,)* }
             }
 
-            /// The command with this name.
+            /// Looks up a command by its wire name.
             pub fn from_name(name: &str) -> Option<Self> {
                 match name { $($name => Some(Self::$variant),)* _ => None }
             }
@@ -56,11 +56,11 @@ macro_rules! commands {
     };
 }
 
-// Each with its name, whether a request has a body, and whether a response has one.
+// Each entry lists the wire name, whether the request has a body, and whether the response has a body.
 commands! {
     /// Negotiates the protocol version. Must be the first request.
     Handshake = "handshake", true, false;
-    /// Authenticates with the auth key.
+    /// Authenticates with the auth token.
     Auth = "auth", true, false;
     /// Broadcasts a user event.
     Event = "event", true, false;
@@ -70,15 +70,15 @@ commands! {
     Join = "join", true, true;
     /// Lists all members.
     Members = "members", false, true;
-    /// Lists the members that match.
+    /// Lists the members that match a filter.
     MembersFiltered = "members-filtered", true, true;
     /// Subscribes to events.
     Stream = "stream", true, false;
-    /// Ends a stream or monitor.
+    /// Stops a stream or monitor.
     Stop = "stop", true, false;
     /// Subscribes to log lines.
     Monitor = "monitor", true, false;
-    /// Makes the node leave the cluster, and the agent exit.
+    /// Leaves the cluster and shuts down the agent.
     Leave = "leave", false, false;
     /// Installs an encryption key on all nodes.
     InstallKey = "install-key", true, true;
@@ -92,15 +92,16 @@ commands! {
     Tags = "tags", true, false;
     /// Sends a query to the cluster.
     Query = "query", true, false;
-    /// Answers a query.
+    /// Responds to a query.
     Respond = "respond", true, false;
-    /// Returns counters of the agent.
+    /// Returns the agent's statistics.
     Stats = "stats", false, true;
     /// Returns the network coordinate of a node.
     GetCoordinate = "get-coordinate", true, true;
 }
 
-/// Declares messages: maps with the fields' names in PascalCase as keys. A field that is missing or nil is zero.
+/// Declares message structs, which are encoded as maps with PascalCase keys. Missing and nil fields decode as their default
+/// value.
 macro_rules! messages {
     ($(
         $(#[$message:meta])*
@@ -121,8 +122,8 @@ macro_rules! messages {
 }
 
 impl<'a> RequestHeader<'a> {
-    /// Reads a header in the form in which nearly all clients send it, with a tenth of the instructions. Also returns its
-    /// length. `None` for all other forms.
+    /// Fast path for the header encoding that nearly all clients use, at a tenth of the instructions of the general decoder.
+    /// Returns the header and its length, or `None` for any other encoding.
     pub(crate) fn read_usual(bytes: &'a [u8]) -> Option<(Self, usize)> {
         let (&marker, rest) = bytes.strip_prefix(b"\x82\xa7Command")?.split_first()?;
         let length = (0xa0..=0xbf).contains(&marker).then_some(marker & 0x1f)?;
@@ -148,7 +149,7 @@ pub fn push_request(
     }
 }
 
-/// Appends a part of a message.
+/// Appends a message header or body.
 pub(crate) fn push(out: &mut Vec<u8>, part: &(impl Serialize + ?Sized)) {
     // The types here have named fields and known lengths, so encoding them into memory can't fail.
     let encoded = crate::util::msgpack::write(out, part);
@@ -190,7 +191,7 @@ messages! {
         /// Name of the node.
         #[serde(borrow)]
         node: Text<'a>,
-        /// Whether to remove the member from the member list as well.
+        /// Whether to also remove the member from the member list.
         prune: bool,
     }
 
@@ -203,7 +204,7 @@ messages! {
         replay: bool,
     }
 
-    /// Body of [`Command::MembersFiltered`]. Empty expressions match everything.
+    /// Body of [`Command::MembersFiltered`]. An empty name or status pattern matches everything.
     MembersFilteredRequest<'a> {
         /// Regular expression for the name.
         #[serde(borrow)]
@@ -223,7 +224,7 @@ messages! {
 
     /// Body of [`Command::Stop`].
     StopRequest {
-        /// Seq of the stream or monitor to end.
+        /// `Seq` of the stream or monitor to stop.
         stop: u64,
     }
 
@@ -245,10 +246,10 @@ messages! {
 
     /// Body of [`Command::Query`].
     QueryRequest<'a> {
-        /// Names of the nodes that are to answer; empty for all.
+        /// Names of the nodes that should respond, or empty for all nodes.
         #[serde(borrow)]
         filter_nodes: Vec<Text<'a>>,
-        /// Regular expressions for the tags of the nodes that are to answer.
+        /// Regular expressions that a node's tags must match for it to respond.
         filter_tags: Pairs<'a>,
         /// Name of the query.
         name: Text<'a>,
@@ -257,9 +258,9 @@ messages! {
         outcomes: bool,
         /// Payload of the query.
         payload: Payload<'a>,
-        /// Number of other nodes that relay each answer.
+        /// Number of other nodes that relay each response.
         relay_factor: u8,
-        /// Whether nodes are to acknowledge the query.
+        /// Whether nodes should acknowledge the query.
         request_ack: bool,
         /// Timeout in nanoseconds; 0 for the cluster's default.
         timeout: i64,
@@ -270,7 +271,7 @@ messages! {
         /// ID from the [`QueryEventRecord`].
         #[serde(rename = "ID")]
         id: u64,
-        /// The answer.
+        /// Payload of the response.
         #[serde(borrow)]
         payload: Payload<'a>,
     }
@@ -293,7 +294,7 @@ messages! {
 
     /// Body of the response to [`Command::Join`].
     JoinResponse {
-        /// Number of nodes that answered.
+        /// Number of nodes that responded.
         num: i32,
     }
 
@@ -302,27 +303,27 @@ messages! {
         /// Number of nodes that have each key; nil unless keys were listed.
         #[serde(borrow)]
         keys: Option<Pairs<'a, u64>>,
-        /// Messages of nodes, by name.
+        /// Messages from nodes, keyed by node name.
         messages: Pairs<'a>,
         /// Number of nodes that reported an error.
         num_err: u64,
         /// Number of nodes in the cluster.
         num_nodes: u64,
-        /// Number of nodes that answered.
+        /// Number of nodes that responded.
         num_resp: u64,
-        /// For extended clients.
+        /// Keyring details, sent only to clients that support extensions.
         #[serde(skip_serializing_if = "Option::is_none")]
         rings: Option<KeyringsInfo<'a>>,
     }
 
     /// Keyring details, sent to extended clients.
     KeyringsInfo<'a> {
-        /// Number of nodes that encrypt with each key.
+        /// Number of nodes that use each key as their primary key.
         #[serde(borrow)]
         primary: Pairs<'a, u64>,
         /// Number of nodes that save their keyring to a file.
         persisted: u64,
-        /// Names of nodes that do not.
+        /// Names of the nodes that do not persist their keyring.
         not_persisted: Vec<Text<'a>>,
     }
 
@@ -334,7 +335,7 @@ messages! {
         ok: bool,
     }
 
-    /// Record of a stream: a user event.
+    /// A stream record for a user event.
     UserEventRecord<'a> {
         /// Whether newer events with this name may replace it.
         coalesce: bool,
@@ -361,7 +362,7 @@ messages! {
         sender: Text<'a>,
     }
 
-    /// Record of a stream: a query that the client can answer.
+    /// A stream record for a query that the client can respond to.
     QueryEventRecord<'a> {
         /// `query`.
         #[serde(borrow)]
@@ -378,16 +379,16 @@ messages! {
         payload: Bytes<'a>,
     }
 
-    /// Record of a monitor: one line of the log.
+    /// A monitor record that contains one log line.
     LogRecord<'a> {
         /// The line, without a line break.
         #[serde(borrow)]
         log: Text<'a>,
     }
 
-    /// Record of a query: an acknowledgement, an answer, or its end.
+    /// A query record: an ack, a response, or the completion notice.
     QueryRecord<'a> {
-        /// Name of the node; empty at the end of the query.
+        /// Name of the responding node. Empty in the completion notice.
         #[serde(borrow)]
         from: Text<'a>,
         /// The details of an `outcome` record.
@@ -416,13 +417,13 @@ messages! {
     }
 }
 
-// Without `Debug`, as they contain keys.
+// The following types contain secrets, so they do not implement `Debug`.
 
 /// Body of [`Command::Auth`].
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct AuthRequest<'a> {
-    /// The key.
+    /// The auth token.
     #[serde(borrow)]
     pub auth_key: Bytes<'a>,
 }
@@ -431,7 +432,7 @@ pub struct AuthRequest<'a> {
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct KeyRequest<'a> {
-    /// The key in base64.
+    /// The encryption key, in base64.
     #[serde(borrow)]
     pub key: Text<'a>,
 }
@@ -445,12 +446,13 @@ pub struct MembersResponse<'a> {
     pub members: Vec<Member<'a>>,
 }
 
-/// A member in responses and records, for reading. [`push_member`](super::encode::push_member) writes it. No field may be
-/// missing: then a decoded member is not much larger than its bytes, whatever a hostile agent sends.
+/// A member as decoded from responses and records. [`push_member`](super::encode::push_member) is the matching encoder.
+///
+/// All fields are required, which keeps a decoded member close to its encoded size even if the agent is malicious.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Member<'a> {
-    /// 4 or 16 bytes.
+    /// IP address, as 4 or 16 bytes.
     #[serde(borrow)]
     pub addr: Bytes<'a>,
     /// Serf protocol in use.
@@ -482,7 +484,7 @@ impl Member<'_> {
     pub fn into_member(self) -> Option<model::Member> {
         let addr = match self.addr.0.len() {
             4 => IpAddr::from(<[u8; 4]>::try_from(self.addr.0).ok()?),
-            // IPv4 addresses may come in IPv6 form; Go prints them as IPv4.
+            // Go may send an IPv4 address in its IPv4-mapped form, but prints it as IPv4.
             _ => IpAddr::from(<[u8; 16]>::try_from(self.addr.0).ok()?).to_canonical(),
         };
         let tags = self.tags.into_iter();
@@ -525,14 +527,14 @@ impl<'a> From<Option<&'a model::Coordinate>> for CoordinateResponse<'a> {
 /// Body of the response to [`Command::Stats`]: values by section and key.
 pub type StatsResponse<'a> = Pairs<'a, Pairs<'a>>;
 
-/// Record of a stream: a member event.
+/// A stream record for a member event.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct MemberEventRecord<'a> {
     /// Type of the event, such as `member-join`.
     #[serde(borrow)]
     pub event: Text<'a>,
-    /// The members that it applies to.
+    /// The members that the event applies to.
     #[serde(deserialize_with = "or_zero")]
     pub members: Vec<Member<'a>>,
 }

@@ -1,5 +1,5 @@
-//! Checks that the agent accepts all flags and keys of Serf, and that each is documented. Their effects have
-//! tests elsewhere, see `docs/compatibility.md`.
+//! Checks that the agent accepts and documents all of Serf's flags and configuration options. Their effects are tested
+//! elsewhere; see `docs/compatibility.md`.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -54,7 +54,7 @@ const NEWER_FLAGS: &[(&str, &str)] = &[
     ("mdns-iface", ""),
 ];
 
-/// Serf's keys, with a valid value for each.
+/// Serf's configuration options, with a valid value for each.
 const KEYS: &[(&str, &str)] = &[
     ("advertise", r#""10.0.0.1""#),
     ("bind", r#""127.0.0.1:7946""#),
@@ -100,7 +100,7 @@ const KEYS: &[(&str, &str)] = &[
     ("user_event_size_limit", "1024"),
 ];
 
-/// Keys that only newer versions of Serf have.
+/// Options that only newer versions of Serf have.
 const NEWER_KEYS: &[(&str, &str)] = &[
     (
         "mdns",
@@ -146,7 +146,7 @@ fn flags_of_help(kind: Kind, command: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn every_flag_of_the_reference_is_taken() {
+fn all_serf_agent_flags_are_accepted() {
     let known: BTreeSet<String> = FLAGS.iter().map(|(flag, _)| (*flag).to_owned()).collect();
     let help = flags_of_help(Kind::Reference, "agent");
     assert!(help.len() > 20, "{help:?}");
@@ -164,7 +164,7 @@ fn every_flag_of_the_reference_is_taken() {
             "-{flag}={value}: {said}"
         );
     }
-    let namespace = a_network();
+    let namespace = default_route_namespace();
     for (flag, value) in FLAGS.iter().chain(NEWER_FLAGS) {
         let forms = match *value {
             "true" => vec![vec![format!("-{flag}")], vec![format!("--{flag}=true")]],
@@ -181,7 +181,7 @@ fn every_flag_of_the_reference_is_taken() {
 }
 
 /// A network namespace in which an agent starts with default flags.
-fn a_network() -> Namespace {
+fn default_route_namespace() -> Namespace {
     let namespace = Namespace::new();
     namespace.add_interface("v0");
     namespace.ip("address add 10.5.5.5/24 dev v0");
@@ -189,13 +189,13 @@ fn a_network() -> Namespace {
     namespace
 }
 
-/// Checks these flags with our agent. They must be valid.
+/// Asserts that `agent -check` accepts these flags.
 fn check(namespace: &Namespace, flags: &[String]) {
     let mut command = namespace.command(&[Kind::Serfling.program(), "agent", "-check"]);
     let output = command.args(flags).output().unwrap();
     let said = [output.stdout, output.stderr].concat();
     let said = String::from_utf8_lossy(&said);
-    // Many test machines have no syslog, and none has the package's folder or the nodes of the examples.
+    // Many test machines have no syslog, and none has the package's directory or the example nodes.
     let missing = [
         "==> cannot connect to syslog",
         "==> snapshot_path /var/lib/serfling/",
@@ -208,10 +208,10 @@ fn check(namespace: &Namespace, flags: &[String]) {
     assert!(well, "{flags:?}: {said}");
 }
 
-/// The keys in Serf's binary, which has them as text in its types. There is no other list of them.
-fn keys_of_the_reference() -> BTreeSet<String> {
+/// Extracts the option names from the struct tags in Serf's binary. No other list of them exists.
+fn serf_config_options() -> BTreeSet<String> {
     let path = Path::new(Kind::Reference.program());
-    // `tests/scripts/tools` leaves a script in place of a program that it has unpacked.
+    // For a tool that it has unpacked, `tests/scripts/tools` installs a wrapper script instead of the binary.
     let unpacked = path.with_file_name("../root/usr/bin/serf");
     let path = if unpacked.exists() { &*unpacked } else { path };
     let program = std::fs::read(path).unwrap();
@@ -222,17 +222,17 @@ fn keys_of_the_reference() -> BTreeSet<String> {
 }
 
 #[test]
-fn every_key_of_the_reference_is_taken() {
+fn all_serf_config_options_are_accepted() {
     let keys = || KEYS.iter().chain(NEWER_KEYS);
     let known: BTreeSet<String> = keys().map(|(key, _)| (*key).to_owned()).collect();
-    let theirs = keys_of_the_reference();
+    let theirs = serf_config_options();
     assert!(theirs.len() >= KEYS.len(), "{theirs:?}");
     let missing: Vec<_> = theirs.difference(&known).collect();
     assert!(
         missing.is_empty(),
         "keys of the reference without a test: {missing:?}"
     );
-    let namespace = a_network();
+    let namespace = default_route_namespace();
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("agent.json");
     for (key, value) in keys() {
@@ -243,7 +243,7 @@ fn every_key_of_the_reference_is_taken() {
 }
 
 #[test]
-fn other_commands_have_the_reference_s_flags() {
+fn client_commands_have_all_serf_flags() {
     for command in [
         "event",
         "force-leave",
@@ -268,7 +268,7 @@ fn other_commands_have_the_reference_s_flags() {
 }
 
 #[test]
-fn every_flag_and_key_is_in_the_documentation() {
+fn all_flags_and_options_are_documented() {
     let documented = |name: &str| {
         let quoted = format!("`{name}`");
         COMPATIBILITY.contains(&quoted) || CONFIGURATION.contains(&quoted)
@@ -284,7 +284,7 @@ fn every_flag_and_key_is_in_the_documentation() {
 }
 
 #[test]
-fn with_rpc_off_nothing_listens_for_clients() {
+fn rpc_off_opens_no_client_port() {
     let seed = Agent::start(Kind::Serfling, &["-node=seed"]);
     let gossip = free_port();
     let folder = tempfile::tempdir().unwrap();
@@ -333,11 +333,11 @@ fn with_rpc_off_nothing_listens_for_clients() {
 }
 
 #[test]
-fn a_collector_that_comes_later_gets_figures() {
+fn late_statsd_collector_receives_metrics() {
     let port = free_port();
     let config = format!("{{\"statsd_addr\": \"localhost:{port}\"}}");
     let agent = Agent::start_with(Kind::Serfling, &[], Some(&config));
-    // By now it has noticed that nobody is there.
+    // Wait until the agent has noticed that no collector is listening.
     wait_for("a warning", || agent.log().contains("unreachable"));
     let collector = std::net::UdpSocket::bind(("127.0.0.1", port)).unwrap();
     collector
@@ -349,16 +349,17 @@ fn a_collector_that_comes_later_gets_figures() {
 }
 
 #[test]
-fn a_low_soft_limit_of_descriptors_bounds_no_clients_and_is_the_handlers_own() {
+fn low_soft_fd_limit_applies_to_handlers_but_not_clients() {
     const CLIENTS: usize = 450;
     let surroundings = Surroundings {
         shell: "ulimit -Sn 256",
         ..Surroundings::default()
     };
-    // Its input ends only after the limit was set.
+    // The handler's standard input is closed only after its limit has been set.
     let handler = "-event-handler=query:limit=cat > /dev/null; ulimit -Sn";
     let (folder, ports) = (tempfile::tempdir().unwrap(), (free_port(), free_port()));
-    let agent = Agent::start_among(folder, Kind::Serfling, &[handler], surroundings, ports);
+    let agent =
+        Agent::start_in_environment(folder, Kind::Serfling, &[handler], surroundings, ports);
     let clients = (0..CLIENTS).map(|number| {
         println!("client {number}");
         agent.client()
@@ -384,7 +385,7 @@ fn a_low_soft_limit_of_descriptors_bounds_no_clients_and_is_the_handlers_own() {
 }
 
 #[test]
-fn a_reload_says_that_tags_are_too_large() {
+fn reload_reports_oversized_tags() {
     let expected = "==> Failed to update tags: Encoded length of tags exceeds limit of 512 bytes";
     let write = |agent: &Agent, value: &str| {
         let text = format!("{{\"tags\": {{\"a\": \"{value}\"}}, \"log_level\": \"debug\"}}");
@@ -406,7 +407,7 @@ fn a_reload_says_that_tags_are_too_large() {
             if ended.is_none() {
                 break agent;
             }
-            // Serf handles signals only a moment after the last line of its start.
+            // Serf installs its signal handlers shortly after it prints its last startup line.
             assert_eq!(kind, Kind::Reference, "{ended:?}");
             println!("the reference was not ready for SIGHUP: trying again");
         };

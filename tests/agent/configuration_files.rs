@@ -1,5 +1,5 @@
-//! Gives configuration files to Serf's agent and to ours. Both must start with the same name, profile and
-//! tags, or both must refuse. The agents run in separate network namespaces.
+//! Differential tests of configuration file parsing. Serf and serfling must either both start, with the same name, profile and
+//! tags, or both reject the file. The agents run in separate network namespaces.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use crate::common::agent::Kind;
 use crate::common::namespace::{AgentInside, Namespace};
 
-/// Files with the same result.
+/// Files that both implementations treat the same.
 const ALIKE: &[&str] = &[
-    // Whole files.
+    // Overall syntax.
     "",
     " \n",
     "null",
@@ -29,7 +29,7 @@ const ALIKE: &[&str] = &[
     "{\"node_name\": \"a\",}",
     "{'node_name': 'a'}",
     "{node_name: \"a\"}",
-    // Texts.
+    // Strings.
     r#"{"node_name": "a\u00e9"}"#,
     "{\"node_name\": \"a\tb\"}",
     "{\"node_name\": \"a\nb\"}",
@@ -40,7 +40,7 @@ const ALIKE: &[&str] = &[
     r#"{"node_name": 5}"#,
     r#"{"node_name": ["a"]}"#,
     r#"{"node_name": true}"#,
-    // Keys.
+    // Option names.
     r#"{"node_name": "a", "node_name": "b"}"#,
     r#"{"node_name": "a", "node_name": null}"#,
     r#"{"node_name": "a", "node_name": 5}"#,
@@ -51,7 +51,7 @@ const ALIKE: &[&str] = &[
     r#"{"bogus": null}"#,
     r#"{"": 1}"#,
     r#"{"_comment": "x"}"#,
-    // Whole numbers.
+    // Integers.
     r#"{"protocol": 4.0}"#,
     r#"{"protocol": 4.9}"#,
     r#"{"protocol": 1.9}"#,
@@ -146,7 +146,7 @@ const ALIKE: &[&str] = &[
     r#"{"rejoin_after_leave": true}"#,
 ];
 
-/// The same, for files that are not text.
+/// Files with invalid UTF-8 or control bytes that both implementations treat the same.
 const ALIKE_BYTES: &[&[u8]] = &[
     b"{\"node_name\": \"caf\xe9\"}",
     b"{\"node_name\": \"\xe2\x82\"}",
@@ -156,20 +156,20 @@ const ALIKE_BYTES: &[&[u8]] = &[
     b"{}\xff",
 ];
 
-/// Files with which only this kind of agent starts; `docs/compatibility.md` gives the reasons.
+/// Files that only the given implementation accepts. `docs/compatibility.md` explains why.
 const DIFFERENT: &[(&str, Kind)] = &[
-    // Keys of newer versions of Serf.
+    // Options of newer versions of Serf.
     (r#"{"mdns": {"disable_ipv4": true}}"#, Kind::Serfling),
     (r#"{"MsgpackUseNewTimeFormat": true}"#, Kind::Serfling),
     (r#"{"validate_node_names": true}"#, Kind::Serfling),
-    // Some editors write this mark.
+    // Some editors write a byte order mark.
     ("\u{feff}{}", Kind::Serfling),
-    // Serf uses protocol 5 for the first, and a negative one for the second.
+    // Both values overflow in Serf: the first becomes protocol 5, and the second a negative limit.
     (r#"{"protocol": 261}"#, Kind::Reference),
     (r#"{"user_event_size_limit": 1e30}"#, Kind::Reference),
 ];
 
-/// Tags files with the same result.
+/// Tags files that both implementations treat the same.
 const TAGS: &[&[u8]] = &[
     b"",
     b"null",
@@ -188,7 +188,7 @@ const TAGS: &[&[u8]] = &[
     b"{\"\": \"x\"}",
 ];
 
-/// Keyring files with the same result.
+/// Keyring files that both implementations treat the same.
 const KEYRINGS: &[&[u8]] = &[
     b"",
     b"null",
@@ -204,7 +204,7 @@ const KEYRINGS: &[&[u8]] = &[
     b"[null]",
 ];
 
-/// The state of an agent with a file; `None` if it does not start.
+/// The observable state of an agent that has started with a file.
 #[derive(Debug, PartialEq, Eq)]
 struct Running {
     /// Lines of the banner that a file can change.
@@ -229,7 +229,7 @@ fn run(namespace: &Namespace, kind: Kind, flag: &str, bytes: &[u8]) -> Option<Ru
     };
     let banner = log.lines().filter(told).map(str::to_owned).collect();
     let members = namespace.run(&["serf", "members"]);
-    // The tags follow after name, address and status.
+    // The tags follow the name, address and status.
     let (_, tags) = members.split_once("  alive").unwrap();
     let tags = tags.trim_end_matches('\n').trim_start().split(',');
     let tags = tags.map(str::to_owned).collect();
@@ -237,7 +237,8 @@ fn run(namespace: &Namespace, kind: Kind, flag: &str, bytes: &[u8]) -> Option<Ru
     Some(Running { banner, tags })
 }
 
-/// Gives each file to both kinds of agents, in several namespaces at once. Returns with how many ours starts.
+/// Runs both implementations on each file, in several namespaces concurrently. Returns the number of files that serfling
+/// accepts.
 fn compare(
     flag: &str,
     files: &[&[u8]],
@@ -270,7 +271,7 @@ fn are_alike(file: &[u8], [theirs, ours]: [Option<Running>; 2]) {
 }
 
 #[test]
-fn configuration_files_are_taken_or_refused_as_by_the_reference() {
+fn config_file_acceptance_matches_serf() {
     let texts = ALIKE.iter().map(|text| text.as_bytes());
     let files: Vec<&[u8]> = texts.chain(ALIKE_BYTES.iter().copied()).collect();
     assert!(files.len() >= 100);
@@ -286,7 +287,7 @@ fn configuration_files_are_taken_or_refused_as_by_the_reference() {
 }
 
 #[test]
-fn files_of_tags_and_keys_are_taken_or_refused_as_by_the_reference() {
+fn tags_and_keyring_file_acceptance_matches_serf() {
     assert_eq!(compare("-tags-file", TAGS, are_alike), 9);
     assert_eq!(compare("-keyring-file", KEYRINGS, are_alike), 3);
 }

@@ -1,4 +1,4 @@
-//! Disks that are full or hang: under the log, and everywhere else.
+//! Full and hanging disks, both for the log and for the agent's other files.
 
 use std::fs::{self, File};
 use std::process::Stdio;
@@ -11,14 +11,14 @@ use crate::common::cli;
 use crate::common::mounts::{mount_disk, with_own_mounts};
 use crate::common::wait_for;
 
-/// Lines that are logged while there is no room for them.
+/// Number of log lines to lose while the disk is full.
 const LOST: u64 = 50;
-/// How long the disk takes for a write: far longer than the agent for all that the test asks.
+/// The injected write latency, which is far longer than the agent needs for all of the test's requests.
 const WRITE_TIME: Duration = Duration::from_secs(15);
 
 #[test]
-fn a_full_disk_costs_whole_lines_which_are_counted() {
-    let name = "disks::a_full_disk_costs_whole_lines_which_are_counted";
+fn full_disk_drops_whole_log_lines_and_counts_them() {
+    let name = "disks::full_disk_drops_whole_log_lines_and_counts_them";
     with_own_mounts(name, || {
         let disk = tempfile::tempdir().unwrap();
         mount_disk(disk.path(), 64);
@@ -29,12 +29,18 @@ fn a_full_disk_costs_whole_lines_which_are_counted() {
         };
         let ports = (free_port(), free_port());
         let folder = tempfile::tempdir().unwrap();
-        let agent = Agent::start_among(folder, Kind::Serfling, &["-log-json"], surroundings, ports);
+        let agent = Agent::start_in_environment(
+            folder,
+            Kind::Serfling,
+            &["-log-json"],
+            surroundings,
+            ports,
+        );
         let mut client = agent.connect();
-        // Every line of the log must be an object.
+        // Every log line must be a JSON object.
         let lines = || {
             let mut text = String::new();
-            // It may be writing one, or removing the part of one for which there was no room.
+            // The agent may be writing a line, or truncating a partial line that did not fit.
             wait_for("whole lines", || {
                 text = fs::read_to_string(&log).unwrap();
                 text.is_empty() || text.ends_with('\n')
@@ -52,7 +58,7 @@ fn a_full_disk_costs_whole_lines_which_are_counted() {
         });
         let ballast = disk.path().join("ballast");
         assert!(fs::write(&ballast, vec![b'x'; 65_536]).is_err());
-        // They fill the last page of the log, and some are lost.
+        // These lines first fill the log's last page, and are then lost.
         let long = "x".repeat(400);
         let mut sent = 0;
         while agent.client().stat("process", "log_lines_lost") < LOST {
@@ -78,12 +84,12 @@ fn a_full_disk_costs_whole_lines_which_are_counted() {
 }
 
 #[test]
-fn a_disk_that_hangs_under_the_log_holds_up_nobody() {
+fn hanging_log_disk_does_not_stall_agent() {
     let folder = tempfile::tempdir().unwrap();
     let log = folder.path().join("log");
     let path = log.display().to_string();
     let slow = format!("inject=write:delay_enter={}", WRITE_TIME.as_micros());
-    // The wrapper runs as a child of the agent, so that the agent stays this test's child. It only sees the log.
+    // `-D` keeps the agent as this test's child, and `-P` limits the delay to the log file.
     let wrapper = [
         "strace",
         "-D",
@@ -103,7 +109,7 @@ fn a_disk_that_hangs_under_the_log_holds_up_nobody() {
     };
     let ports = (free_port(), free_port());
     let own = tempfile::tempdir().unwrap();
-    let agent = Agent::start_among(own, Kind::Serfling, &[], surroundings, ports);
+    let agent = Agent::start_in_environment(own, Kind::Serfling, &[], surroundings, ports);
     let mut client = agent.connect();
     for number in 0..20 {
         let event = format!("event{number}");
@@ -117,9 +123,9 @@ fn a_disk_that_hangs_under_the_log_holds_up_nobody() {
     );
 }
 
-/// The system calls of the loop's thread that concern files on disks.
-fn on_disks(trace: &str, process: u32) -> Vec<&str> {
-    // The folder that paths are relative to, and what the system itself makes up.
+/// The event loop thread's system calls that access files on disk.
+fn disk_system_calls(trace: &str, process: u32) -> Vec<&str> {
+    // Ignore the working directory annotation and virtual file systems.
     let harmless = regex::Regex::new(r#"AT_FDCWD<[^>]*>, |[<"]/(proc|sys|dev)/[^>"]*[>"]"#);
     let (harmless, own) = (harmless.unwrap(), format!("{process} "));
     let calls = trace.lines().filter(|line| line.starts_with(&own));
@@ -134,7 +140,7 @@ fn on_disks(trace: &str, process: u32) -> Vec<&str> {
 }
 
 #[test]
-fn the_loop_never_waits_for_a_disk() {
+fn event_loop_performs_no_disk_io() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name).display().to_string();
     let config = r#"{"event_handlers": ["user:deploy=cat", "query:ask=echo yes"]}"#;
@@ -158,7 +164,7 @@ fn the_loop_never_waits_for_a_disk() {
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
     let ports = (free_port(), free_port());
     let own = tempfile::tempdir().unwrap();
-    let mut agent = Agent::start_among(own, Kind::Serfling, &flags, surroundings, ports);
+    let mut agent = Agent::start_in_environment(own, Kind::Serfling, &flags, surroundings, ports);
     for line in [
         "event deploy payload",
         "query -timeout=500ms ask",
@@ -190,6 +196,6 @@ fn the_loop_never_waits_for_a_disk() {
         trace.contains("snapshot") && trace.contains("/bin/sh"),
         "{trace}"
     );
-    let calls = on_disks(&trace, agent.child.id());
+    let calls = disk_system_calls(&trace, agent.child.id());
     assert!(calls.is_empty(), "{calls:#?}");
 }

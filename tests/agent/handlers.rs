@@ -31,7 +31,7 @@ fn ask(client: &mut Client, name: &str, payload: &[u8]) -> Subscription<QueryRep
     client.query(&request).unwrap()
 }
 
-/// The answers to queries with these names. They are asked at once, as each lasts for its whole time.
+/// The replies to queries with these names. The queries run concurrently, because each stays open until its timeout.
 fn answers<const COUNT: usize>(
     client: &mut Client,
     names: [&str; COUNT],
@@ -40,11 +40,11 @@ fn answers<const COUNT: usize>(
     asked.map(|asked| replies(client, &asked))
 }
 
-/// Prints a handler's environment, without our additional variables and those of the test.
+/// Prints a handler's environment, excluding variables added by serfling or by the test.
 const ENVIRONMENT: &str =
     "env | grep ^SERF_ | grep -v -e ^SERF_RPC -e ^SERF_SELF_IP= -e ^SERF_SELF_PORT= | sort";
 
-/// The line about a member ends with its tags, which Serf writes in random order.
+/// Sorts the tags at the end of a member line, because Serf writes them in random order.
 fn sorted_tags(line: &str) -> String {
     match line.rsplit_once('\t') {
         Some((member, tags)) if member.matches('\t').count() == 2 => {
@@ -57,7 +57,7 @@ fn sorted_tags(line: &str) -> String {
 }
 
 #[test]
-fn handlers_see_the_same_as_the_reference_s() {
+fn handler_environment_and_input_match_serf() {
     let mut seen = Vec::new();
     for kind in Kind::BOTH {
         let folder = tempfile::tempdir().unwrap();
@@ -101,7 +101,7 @@ fn handlers_see_the_same_as_the_reference_s() {
     assert_eq!(seen[1], seen[0]);
 }
 
-/// The input of a handler about other nodes, with a line for each event and member.
+/// A handler's environment and input for events about other nodes, with one line per event and member.
 fn lines_about_other_nodes(kind: Kind) -> Vec<String> {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("seen");
@@ -109,7 +109,7 @@ fn lines_about_other_nodes(kind: Kind) -> Vec<String> {
         "-event-handler=*=while IFS= read -r line; do echo \"$({ENVIRONMENT} | tr '\\n' ' ')|$line\"; done >> {}",
         file.display()
     );
-    // This is longer than the 3 s in which events of a node are combined.
+    // Longer than the 3 s coalescing period for member events.
     let soon = r#"{"reconnect_timeout": "4s", "tombstone_timeout": "4s"}"#;
     let agent = Agent::start_with(kind, &[&script, "-profile=local"], Some(soon));
     let has = |event: &str, name: &str| {
@@ -167,7 +167,7 @@ fn lines_about_other_nodes(kind: Kind) -> Vec<String> {
 }
 
 #[test]
-fn every_kind_of_event_looks_as_with_the_reference() {
+fn handler_input_matches_serf_for_every_event_type() {
     let threads = Kind::BOTH.map(|kind| std::thread::spawn(move || lines_about_other_nodes(kind)));
     let seen = threads.map(|thread| thread.join().unwrap());
     assert_eq!(seen[0].len(), 10, "{seen:?}");
@@ -183,7 +183,7 @@ fn every_kind_of_event_looks_as_with_the_reference() {
 }
 
 #[test]
-fn standard_error_can_be_kept_out_of_answers() {
+fn stdout_only_excludes_stderr_from_responses() {
     let agent = Agent::start(
         Kind::Serfling,
         &[
@@ -208,7 +208,7 @@ fn standard_error_can_be_kept_out_of_answers() {
 }
 
 #[test]
-fn handlers_inherit_nothing_but_what_the_reference_s_do() {
+fn handlers_inherit_same_process_state_as_in_serf() {
     let seen = Kind::BOTH.map(|kind| {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("seen");
@@ -222,7 +222,7 @@ fn handlers_inherit_nothing_but_what_the_reference_s_do() {
         client.user_event("x", b"", false).unwrap();
         wait_for("the handler has run", || read(&file).ends_with(".\n"));
         let line = |line: &str| match line.split_once(":\t") {
-            // The C library uses two signals itself and ignores them until the program has started.
+            // The C library reserves two signals and ignores them until the executable has started.
             Some((name, mask)) => {
                 let mask = u64::from_str_radix(mask, 16).unwrap() & !(0b11 << 31);
                 format!("{name} {mask:x}")
@@ -236,7 +236,7 @@ fn handlers_inherit_nothing_but_what_the_reference_s_do() {
 }
 
 #[test]
-fn handlers_know_the_address_of_their_node() {
+fn handler_environment_has_node_address() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("seen");
     let script = format!(
@@ -250,10 +250,10 @@ fn handlers_know_the_address_of_their_node() {
 }
 
 #[test]
-fn as_the_first_process_it_waits_for_orphans() {
+fn agent_as_pid_1_reaps_orphans() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("orphan");
-    // The remaining process leads its own session and ends after its parent.
+    // The orphan leads its own session and outlives its parent.
     let script = format!(
         "-event-handler=user=setsid sh -c 'sleep 0.2; echo gone >> {}' & echo started",
         file.display()
@@ -264,7 +264,8 @@ fn as_the_first_process_it_waits_for_orphans() {
         ..Surroundings::default()
     };
     let (logs, ports) = (tempfile::tempdir().unwrap(), (free_port(), free_port()));
-    let mut agent = Agent::start_among(logs, Kind::Serfling, &[&script], surroundings, ports);
+    let mut agent =
+        Agent::start_in_environment(logs, Kind::Serfling, &[&script], surroundings, ports);
     let mut client = agent.connect();
     for _ in 0..3 {
         client.user_event("x", b"", false).unwrap();
@@ -284,7 +285,7 @@ fn as_the_first_process_it_waits_for_orphans() {
 }
 
 #[test]
-fn output_of_a_handler_answers_a_query_as_with_the_reference() {
+fn handler_query_responses_match_serf() {
     let mut told = Vec::new();
     for kind in Kind::BOTH {
         let agent = Agent::start(
@@ -299,7 +300,7 @@ fn output_of_a_handler_answers_a_query_as_with_the_reference() {
         let mut client = agent.connect();
         let mut replies = answers(&mut client, ["load", "fails", "silent", "long"]);
         for replies in &mut replies {
-            // Serf says nothing if there is no answer.
+            // Serf reports nothing when there is no response.
             replies.retain(|reply| !matches!(reply, QueryReply::Outcome { .. }));
         }
         let log = agent.log();
@@ -319,7 +320,7 @@ fn output_of_a_handler_answers_a_query_as_with_the_reference() {
 }
 
 #[test]
-fn two_thousand_events_run_a_handler_each_and_leave_nothing_behind() {
+fn two_thousand_handler_runs_leak_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("runs");
     let script = format!(
@@ -358,7 +359,7 @@ fn two_thousand_events_run_a_handler_each_and_leave_nothing_behind() {
 }
 
 #[test]
-fn a_hung_handler_holds_up_others_once_and_the_agent_never() {
+fn hung_handler_delays_other_handlers_once_and_never_the_agent() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("quick");
     let quick = format!(
@@ -408,7 +409,7 @@ fn a_hung_handler_holds_up_others_once_and_the_agent_never() {
 }
 
 #[test]
-fn clients_that_go_while_a_handler_runs_take_nobody_along() {
+fn disconnects_during_handler_run_do_not_affect_other_clients() {
     let folder = tempfile::tempdir().unwrap();
     let snapshot = format!("-snapshot={}", folder.path().join("snapshot").display());
     let slow = "-event-handler=user=sleep 0.05";
@@ -423,7 +424,7 @@ fn clients_that_go_while_a_handler_runs_take_nobody_along() {
         client
             .user_event(&format!("e{number}"), b"", false)
             .unwrap();
-        // It may have ended again already.
+        // The handler may already have exited.
         wait_for("the handler runs", || {
             counter(&mut client, "started") > number
         });
@@ -438,7 +439,7 @@ fn clients_that_go_while_a_handler_runs_take_nobody_along() {
 }
 
 #[test]
-fn a_handler_that_does_not_end_when_told_is_killed_with_what_it_started() {
+fn handler_ignoring_sigterm_is_killed_with_its_children() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("pids");
     let stubborn = format!(
@@ -453,7 +454,7 @@ fn a_handler_that_does_not_end_when_told_is_killed_with_what_it_started() {
     let pids = read(&file);
     assert_eq!(pids.split_whitespace().count(), 2);
     for pid in pids.split_whitespace() {
-        // Its parent may still have to wait for it.
+        // The process may still be a zombie.
         wait_for("it is gone", || {
             let status = read(Path::new(&format!("/proc/{pid}/status")));
             status.is_empty() || status.contains("State:\tZ")
@@ -487,7 +488,7 @@ fn failures_are_logged_with_the_last_output() {
 }
 
 #[test]
-fn sighup_changes_handlers_and_tags_and_says_what_it_did_not() {
+fn sighup_reloads_handlers_and_tags_and_reports_restart_only_options() {
     let folder = tempfile::tempdir().unwrap();
     let config = folder.path().join("agent.json");
     let seen = folder.path().join("seen");
@@ -524,7 +525,7 @@ fn sighup_changes_handlers_and_tags_and_says_what_it_did_not() {
         handlers["user:"],
         format!("echo after >> {}", seen.display())
     );
-    // A file that is wrong changes nothing.
+    // An invalid file changes nothing.
     write("{".to_owned());
     agent.signal(Signal::HUP);
     wait_for("the failure is logged", || {

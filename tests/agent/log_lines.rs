@@ -1,10 +1,9 @@
-//! Compares the log lines for which programs look: Serf's agent and ours go through the same steps and must
-//! log the same.
+//! Compares the log lines that scripts parse. Serf and serfling agents go through the same steps and must log the same lines.
 
 use std::io::Write;
 use std::net::{TcpStream, UdpSocket};
 
-use crate::common::agent::{Agent, Kind, with_lines_apart};
+use crate::common::agent::{Agent, Kind, split_interleaved_lines};
 use crate::common::cli;
 use crate::common::wait_for;
 
@@ -234,9 +233,9 @@ fn act(step: &'static str, node: &Agent, peer: &mut Agent) {
                 None => (node.rpc_port, line),
             };
             let words: Vec<&str> = line.split(' ').collect();
-            // Some steps are about errors, so the exit code does not matter.
+            // Some steps provoke errors, so the exit code is ignored.
             let run = move || drop(cli::run(Kind::Serfling, port, &words));
-            // A query lasts for its whole time.
+            // A query stays open until its timeout, so run it in the background.
             if line.starts_with("query ") {
                 std::thread::spawn(run);
             } else {
@@ -247,11 +246,11 @@ fn act(step: &'static str, node: &Agent, peer: &mut Agent) {
 }
 
 #[test]
-fn entries_that_serf_has_written_into_one_line_are_read_apart() {
+fn interleaved_serf_log_entries_are_split() {
     let entry = |text: &str| format!("    2026/12/26 01:27:59 [INFO] {text}");
     let (first, second, third) = (entry("a"), entry("b"), entry("c"));
     let log = format!("{first}{second}==> Caught signal\n\n\n{third}\n");
-    let mut lines = masked(&with_lines_apart(&log));
+    let mut lines = masked(&split_interleaved_lines(&log));
     lines.retain(|line| !line.is_empty());
     assert_eq!(
         lines,
@@ -260,7 +259,7 @@ fn entries_that_serf_has_written_into_one_line_are_read_apart() {
 }
 
 #[test]
-fn both_kinds_log_what_listeners_look_for() {
+fn log_lines_parsed_by_scripts_match_serf() {
     assert!(STEPS.iter().any(|(step, _)| step.contains(NEW_KEY)));
     let threads = Kind::BOTH.map(|kind| {
         std::thread::spawn(move || {
@@ -268,7 +267,7 @@ fn both_kinds_log_what_listeners_look_for() {
             for (step, lines) in STEPS {
                 act(step, &node, &mut peer);
                 for wanted in *lines {
-                    // Scripts take the last word of a line about a member.
+                    // Scripts parse the last word of a member line, so the whole line must match.
                     let is_whole = wanted.contains("serf: EventMember");
                     let is_it = |line: &String| {
                         line.strip_prefix(wanted)

@@ -1,4 +1,4 @@
-//! The agent as a daemon: its configuration, handlers, log, signals and start.
+//! Tests of the agent as a daemon: configuration, handlers, logging, signals and startup.
 
 #![allow(
     clippy::expect_used,

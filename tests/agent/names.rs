@@ -1,4 +1,4 @@
-//! Members by name, as real programs look them up.
+//! Service discovery over DNS and HTTP, tested with real clients.
 
 use std::net::TcpListener;
 use std::process::{Command, Stdio};
@@ -7,7 +7,7 @@ use crate::common::agent::{Agent, Kind, free_port};
 use crate::common::namespace::{AgentInside, Namespace};
 use crate::common::{Killed, needs, wait_for};
 
-/// Runs a program of Debian's bind9-dnsutils. Returns its output.
+/// Runs a tool from Debian's bind9-dnsutils and returns its output.
 fn run(program: &str, arguments: &str) -> String {
     let mut command = Command::new(needs::program(program));
     let output = command.args(arguments.split(' ')).output().unwrap();
@@ -23,7 +23,7 @@ fn dig(port: u16, arguments: &str) -> Vec<String> {
 }
 
 #[test]
-fn names_stand_for_members_until_they_fail() {
+fn dns_resolves_members_until_they_fail() {
     let port = free_port();
     let address = format!("-dns-addr=127.0.0.1:{port}");
     let tags = ["-tag=role=web", "-tag=port=80", "-profile=local"];
@@ -54,7 +54,7 @@ fn names_stand_for_members_until_they_fail() {
         "{host}"
     );
 
-    // Its name is asked for once, as soon as the agent knows.
+    // The record must be gone at the first lookup after the agent detects the failure.
     other.child.kill().unwrap();
     wait_for("it fails", || {
         agent.log().contains("EventMemberFailed: web2")
@@ -65,7 +65,7 @@ fn names_stand_for_members_until_they_fail() {
 }
 
 #[test]
-fn a_wildcard_answers_on_both_families_and_is_warned_of() {
+fn dns_wildcard_bind_is_dual_stack_and_warns() {
     let port = free_port();
     let address = format!("-dns-addr=0.0.0.0:{port}");
     let agent = Agent::start(Kind::Serfling, &[&*address, "-dns-domain=home.arpa"]);
@@ -83,11 +83,11 @@ fn a_wildcard_answers_on_both_families_and_is_warned_of() {
     }
 }
 
-/// A page, as text.
+/// A Python script that prints the page at a URL.
 const GET: &str =
     "import sys, urllib.request as u; print(u.urlopen(sys.argv[1], timeout=5).read().decode())";
 
-/// The configurations are those of the documentation.
+/// The configurations are taken from the documentation.
 #[test]
 fn haproxy_and_prometheus_find_members() {
     let namespace = Namespace::new();

@@ -1,4 +1,4 @@
-//! The agent from an operator's view: its log, its figures, and the service manager.
+//! The agent's operational interfaces: logs, metrics and service manager notifications.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -30,7 +30,7 @@ fn the_log_can_be_json() {
     }
 }
 
-/// Sends a request to a metrics page and reads the whole answer.
+/// Sends a request to the metrics port and reads the whole response.
 fn fetch(port: u16, request: &str) -> String {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
     stream
@@ -42,7 +42,7 @@ fn fetch(port: u16, request: &str) -> String {
     answer
 }
 
-/// Checks that each metric has a description, and has promtool check the format, names, kinds and units.
+/// Checks that each metric has help text, and runs promtool to check the format, names, types and units.
 fn check_conventions(page: &str) {
     for line in page.lines() {
         if let Some(name) = line
@@ -73,13 +73,13 @@ fn check_conventions(page: &str) {
 }
 
 #[test]
-fn the_metrics_page_is_prometheus_s() {
+fn metrics_follow_prometheus_conventions() {
     let port = free_port();
     let metrics = format!("-metrics-addr=127.0.0.1:{port}");
     let agent = Agent::start(Kind::Serfling, &[&metrics, "-event-handler=user=exit 1"]);
     let mut client = agent.connect();
     client.user_event("x", b"", false).unwrap();
-    // Silent connections do not disturb others.
+    // Idle connections must not block other clients.
     let silent: Vec<_> = (0..40)
         .map(|_| TcpStream::connect(("127.0.0.1", port)).unwrap())
         .collect();
@@ -103,7 +103,7 @@ fn the_metrics_page_is_prometheus_s() {
     assert_eq!(value(r#"serfling_members{status="failed"}"#), 0.0);
     assert_eq!(value("serfling_serf_event_lamport_time"), 2.0);
     assert_eq!(value("serfling_serf_encrypted"), 0.0);
-    // Those of HTTP that have not asked yet are among them.
+    // The count includes HTTP connections that have not sent a request yet.
     assert!(value("serfling_rpc_clients") >= 1.0);
     assert!(value("serfling_rpc_requests_total") >= 1.0);
     assert!(value("process_resident_memory_bytes") > 1e6);
@@ -139,7 +139,7 @@ fn the_metrics_page_is_prometheus_s() {
 }
 
 #[test]
-fn the_service_manager_hears_when_it_is_ready_and_when_it_stops() {
+fn service_manager_is_notified_of_ready_and_stopping() {
     let folder = tempfile::tempdir().unwrap();
     let socket = folder.path().join("notify");
     let manager = UnixDatagram::bind(&socket).unwrap();
@@ -151,7 +151,7 @@ fn the_service_manager_hears_when_it_is_ready_and_when_it_stops() {
         ..Surroundings::default()
     };
     let (logs, ports) = (tempfile::tempdir().unwrap(), (free_port(), free_port()));
-    let mut agent = Agent::start_among(logs, Kind::Serfling, &[], surroundings, ports);
+    let mut agent = Agent::start_in_environment(logs, Kind::Serfling, &[], surroundings, ports);
     let mut buffer = [0; 100];
     let mut hear = || {
         let length = manager.recv(&mut buffer).unwrap();
@@ -164,7 +164,7 @@ fn the_service_manager_hears_when_it_is_ready_and_when_it_stops() {
 }
 
 #[test]
-fn statsd_gets_the_reference_s_names() {
+fn statsd_metric_names_match_serf() {
     let mut names = Vec::new();
     for kind in Kind::BOTH {
         let collector = UdpSocket::bind("127.0.0.1:0").unwrap();

@@ -1,4 +1,4 @@
-//! Files where operators keep them: mounted on their own, behind links, in folders that belong to others.
+//! State files in the places where operators keep them: bind-mounted, behind symlinks, or in directories owned by other users.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
@@ -10,37 +10,37 @@ use serfling::model::KeyOperation;
 
 use crate::common::agent::{Agent, Kind, Surroundings, free_port};
 use crate::common::mounts::{make_read_only, mount_disk, mount_file, with_own_mounts};
-use crate::common::{Killed, folder_in_memory, needs, wait_for};
+use crate::common::{Killed, needs, tempdir_in_memory, wait_for};
 
 const OLD_KEY: &str = "AAAAAAAAAAAAAAAAAAAAAA==";
 const NEW_KEY: &str = "AQEBAQEBAQEBAQEBAQEBAQ==";
-/// The agent's files, and what is in them at first. The last line of the snapshot is torn.
+/// The agent's files and their initial content. The last line of the snapshot is torn.
 const FILES: [(&str, &str); 3] = [
     ("tags", r#"{"role":"old"}"#),
     ("keyring", r#"["AAAAAAAAAAAAAAAAAAAAAA=="]"#),
     ("snapshot", "clock: 5\nevent-cl"),
 ];
-/// Somebody else's files have this owner, where a test may give files away.
+/// The ID of another user and group, for tests that are allowed to change ownership.
 const OTHER: u32 = 12_345;
 
 /// Where the files are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Place {
-    /// In a folder of the agent's, but they belong to others, who rely on their permissions.
+    /// In the agent's own directory, but shared with another group that relies on the permissions.
     Shared,
-    /// Each is mounted on its own, as containers do.
+    /// Each file is bind-mounted individually, as in containers.
     Mounted,
-    /// The same, in a system that is otherwise read-only.
+    /// Bind-mounted into an otherwise read-only file system.
     MountedReadOnly,
-    /// In a volume, to which links lead.
+    /// Symlinked into a volume.
     Linked,
-    /// The agent may write the files, but not the folder.
+    /// The agent may write the files, but not their directory.
     ForeignFolder,
     /// On a disk that is full.
     Full,
 }
 
-/// Puts the files to this place. Returns the folder that the agent knows.
+/// Sets up the files for `place`. Returns the directory to configure the agent with.
 fn arrange(place: Place, root: &Path) -> PathBuf {
     if place == Place::Full {
         mount_disk(root, 64);
@@ -53,7 +53,7 @@ fn arrange(place: Place, root: &Path) -> PathBuf {
         let path = if is_apart { &volume } else { &folder }.join(name);
         fs::write(&path, text).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
-        // In a user namespace there is nobody else.
+        // This fails in a user namespace, which maps no other IDs.
         let _ = chown(&path, None, Some(OTHER));
         match place {
             Place::Linked => symlink(Path::new("../volume").join(name), folder.join(name)).unwrap(),
@@ -78,7 +78,7 @@ fn arrange(place: Place, root: &Path) -> PathBuf {
     folder
 }
 
-/// Starts an agent with its files in this folder.
+/// Starts an agent with its files in this directory.
 fn start(place: Place, folder: &Path) -> Agent {
     let arguments = [
         ("snapshot", "snapshot"),
@@ -87,7 +87,7 @@ fn start(place: Place, folder: &Path) -> Agent {
     ]
     .map(|(flag, name)| format!("-{flag}={}", folder.join(name).display()));
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    // Root without these capabilities has only the rights of a file's owner.
+    // Without these capabilities, root has only the permissions of a file's owner.
     let wrapper = [
         "setpriv",
         "--bounding-set=-dac_override,-dac_read_search,-fowner",
@@ -102,12 +102,12 @@ fn start(place: Place, folder: &Path) -> Agent {
     };
     let ports = (free_port(), free_port());
     let own = tempfile::tempdir().unwrap();
-    Agent::start_among(own, Kind::Serfling, &arguments, surroundings, ports)
+    Agent::start_in_environment(own, Kind::Serfling, &arguments, surroundings, ports)
 }
 
 #[test]
-fn files_are_written_wherever_they_are_and_stay_what_they_were() {
-    let name = "places::files_are_written_wherever_they_are_and_stay_what_they_were";
+fn file_updates_preserve_links_mounts_owner_and_mode() {
+    let name = "places::file_updates_preserve_links_mounts_owner_and_mode";
     with_own_mounts(name, || {
         for place in [
             Place::Shared,
@@ -118,7 +118,7 @@ fn files_are_written_wherever_they_are_and_stay_what_they_were() {
             Place::Full,
         ] {
             println!("{place:?}");
-            let root = folder_in_memory();
+            let root = tempdir_in_memory();
             let folder = arrange(place, root.path());
             let looks = || {
                 FILES.map(|(name, _)| {
@@ -165,8 +165,8 @@ fn files_are_written_wherever_they_are_and_stay_what_they_were() {
 }
 
 #[test]
-fn a_snapshot_that_can_t_be_written_keeps_no_node_from_its_cluster() {
-    let name = "places::a_snapshot_that_can_t_be_written_keeps_no_node_from_its_cluster";
+fn read_only_snapshot_does_not_prevent_rejoin() {
+    let name = "places::read_only_snapshot_does_not_prevent_rejoin";
     with_own_mounts(name, || {
         let other = Agent::start(Kind::Serfling, &["-node=other", "-profile=local"]);
         let folder = tempfile::tempdir().unwrap();
@@ -184,14 +184,14 @@ fn a_snapshot_that_can_t_be_written_keeps_no_node_from_its_cluster() {
                 .log()
                 .contains("[WARN] serf: Failed to write the snapshot")
         );
-        // A file that is not there yet can't be made either.
+        // The agent also starts if the snapshot does not exist and cannot be created.
         let flag = format!("-snapshot={}", folder.path().join("none").display());
         Agent::start(Kind::Serfling, &[&flag]);
     });
 }
 
 #[test]
-fn two_agents_never_have_one_snapshot() {
+fn snapshot_is_locked_against_second_agent() {
     let folder = tempfile::tempdir().unwrap();
     let flag = format!("-snapshot={}", folder.path().join("snapshot").display());
     let mut one = Agent::start(Kind::Serfling, &[&flag]);
@@ -209,7 +209,7 @@ fn two_agents_never_have_one_snapshot() {
     Agent::start(Kind::Serfling, &[&flag]);
 }
 
-/// What a check and a start say, which both must fail. Their standard output is a file.
+/// The output of `-check` and of a real start, both of which must fail. Standard output is redirected to `output`.
 fn refusals(arguments: &[&str], output: &Path) -> [String; 2] {
     ["-check=true", "-check=false"].map(|check| {
         let file = fs::File::options().append(true).create(true).open(output);
@@ -226,7 +226,7 @@ fn refusals(arguments: &[&str], output: &Path) -> [String; 2] {
 }
 
 #[test]
-fn the_log_goes_to_no_file_of_the_agent() {
+fn stdout_redirected_to_snapshot_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("file");
     let flag = format!("-snapshot={}", file.display());
@@ -238,9 +238,9 @@ fn the_log_goes_to_no_file_of_the_agent() {
 }
 
 #[test]
-fn a_check_sees_that_a_disk_is_full() {
-    with_own_mounts("places::a_check_sees_that_a_disk_is_full", || {
-        let (root, own) = (folder_in_memory(), tempfile::tempdir().unwrap());
+fn check_detects_full_disk() {
+    with_own_mounts("places::check_detects_full_disk", || {
+        let (root, own) = (tempdir_in_memory(), tempfile::tempdir().unwrap());
         mount_disk(root.path(), 64);
         fs::write(root.path().join("ballast"), [b'x'; 65_537]).unwrap_err();
         let address = root.path().join("address");
@@ -253,8 +253,8 @@ fn a_check_sees_that_a_disk_is_full() {
     });
 }
 
-/// What another user does in a folder where everybody may write: puts a file of their own and links to root's in the place of the
-/// agent's. Its arguments are the folder and the file of root.
+/// A symlink race by another user in a world-writable directory: keeps replacing the agent's file with the attacker's own file
+/// and with a link to a file owned by root. The arguments are the directory and root's file.
 const SWAPPER: &str = r#"
 umask 0;
 my ($folder, $secret) = @ARGV;
@@ -269,13 +269,13 @@ until (-e "$folder/done") {
 "#;
 
 #[test]
-fn no_file_goes_to_a_user_who_swaps_files_and_links() {
+fn symlink_race_exposes_no_file_to_another_user() {
     if !geteuid().is_root() {
         return println!("only root can give files away");
     }
-    // One where each may remove what is there, and one like /tmp.
+    // Without and with the sticky bit, as on `/tmp`.
     for mode in [0o777, 0o1777] {
-        let root = folder_in_memory();
+        let root = tempdir_in_memory();
         fs::set_permissions(root.path(), fs::Permissions::from_mode(0o755)).unwrap();
         let (folder, own) = (root.path().join("shared"), root.path().join("own"));
         fs::create_dir(&folder).unwrap();
@@ -294,7 +294,7 @@ fn no_file_goes_to_a_user_who_swaps_files_and_links() {
             .spawn();
         let mut swapper = Killed(swapper.unwrap());
         for number in 0..500 {
-            // It may well be refused.
+            // The update may be rejected.
             let _ = client.update_tags(&[("key", &number.to_string())], &[]);
         }
         fs::write(folder.join("done"), "").unwrap();

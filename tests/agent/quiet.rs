@@ -1,10 +1,10 @@
-//! Checks that an idle agent reacts promptly, woken only by the work itself.
+//! Lost wakeup tests: an idle agent must react promptly when the work itself is its only wakeup.
 //!
-//! Each agent is alone, so that neither peers nor probes wake it, and the test never polls it. The effect is observed
-//! from outside: through connections that were opened before and stay silent, a pipe that event handlers write to, or
-//! the agent's exit. The agent's own timers are far away: after its handlers have got its own join, about a second
-//! after the start, the next timer is later than [`NEXT_TIMER`]. So an agent that sleeps on work is late by many
-//! seconds, and [`PROMPT`] has room for a busy machine. If a timer is closer, the test says which.
+//! Each agent is alone, so neither peers nor probes wake it, and the test never polls it. Effects are observed from outside: on
+//! connections that were opened earlier and stay silent, through a pipe that event handlers write to, or by the agent's exit.
+//! Once the handlers have run for the agent's own join, about a second after startup, the next timer is more than [`NEXT_TIMER`]
+//! away. An agent that sleeps on pending work is therefore late by many seconds, which leaves [`PROMPT`] enough slack for a busy
+//! machine. Tests in which a timer is closer say so.
 
 #[cfg(feature = "mdns")]
 mod responder;
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use crate::common::agent::{Agent, Kind, free_port};
 use crate::common::fifo::Fifo;
 use crate::common::raw::{encode, map};
-use crate::common::{PATIENCE, folder_in_memory, wait_for};
+use crate::common::{PATIENCE, tempdir_in_memory, wait_for};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rmpv::Value;
@@ -25,28 +25,28 @@ use rustix::process::Signal;
 use serfling::client::{Client, Options, QueryReply};
 use serfling::model::{KeyOperation, QueryRequest};
 
-/// For this long after its start, a lonely agent has no timer. (It looks for members to remove every 15 s.)
+/// A lone agent has no timer for this long after startup. Its reap timer fires every 15 s.
 const NEXT_TIMER: Duration = Duration::from_secs(8);
-/// Work of some milliseconds is finished within this time even on a busy machine.
+/// A few milliseconds of work complete within this time even on a busy machine.
 const PROMPT: Duration = Duration::from_secs(2);
-/// Number of prompt reactions that a test needs before there are as many late ones.
+/// A test passes after this many prompt reactions, and fails after this many late reactions.
 const TIMES: usize = 3;
-/// Number of answers to questions for other nodes. Those to a round's second question come too late.
+/// Maximum number of mDNS questions to respond to. Responses to the second question of a round arrive too late.
 #[cfg(feature = "mdns")]
 const DISCOVERIES_MAX: usize = 6;
-/// The shortest possible interval between attempts to join.
+/// The minimum interval between join attempts.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Member events are combined until none has arrived for this long.
+/// The quiescent period for coalescing member events.
 const TOGETHER: Duration = Duration::from_secs(1);
 
-/// A lonely, idle agent with a pipe for its event handlers.
+/// A lone, idle agent with a pipe for its event handlers.
 struct Quiet {
     agent: Agent,
     fifo: Fifo,
 }
 
 impl Quiet {
-    /// Starts an agent and waits until its handlers have got its own join.
+    /// Starts an agent and waits until its handlers have run for its own join.
     fn start(arguments: &[&str], config: Option<&str>, fifo: Fifo) -> Self {
         let up = fifo.handler("member-join", "up");
         let mut all = vec![&*up, "-log-level=debug"];
@@ -58,7 +58,7 @@ impl Quiet {
         quiet
     }
 
-    /// Waits until the handlers' processes are gone, as their end wakes the agent.
+    /// Waits until all handler processes have exited, because their exit wakes the agent.
     fn wait_handlers(&self) {
         let path = format!("/proc/{0}/task/{0}/children", self.agent.child.id());
         wait_for("its handlers have ended", || {
@@ -73,7 +73,7 @@ impl Quiet {
                 .parse()
                 .unwrap(),
         );
-        // Longer than the time until a timer would wake an agent that sleeps on an answer.
+        // Long enough for a timer to wake an agent that sleeps on a pending response.
         options.request_timeout = 2 * PATIENCE;
         Client::connect(&options).unwrap()
     }
@@ -84,7 +84,7 @@ fn start_quiet(name: &str) -> Quiet {
     Quiet::start(&[name], None, Fifo::new())
 }
 
-/// Number of times that the agent's threads have gone to sleep; `None` if not all of them sleep.
+/// Number of voluntary context switches of the agent's threads, or `None` if any thread is awake.
 fn sleeps(agent: &Agent) -> Option<u64> {
     let tasks = std::fs::read_dir(format!("/proc/{}/task", agent.child.id())).unwrap();
     tasks
@@ -100,7 +100,7 @@ fn sleeps(agent: &Agent) -> Option<u64> {
         .sum()
 }
 
-/// Repeats an action until it has taken at most `bound` [`TIMES`] times. Fails if it has taken longer as often before.
+/// Repeats an action until it has completed within `bound` [`TIMES`] times. Fails if it exceeds the bound that many times first.
 fn promptly_within(bound: Duration, what: &str, mut attempt: impl FnMut() -> Duration) {
     let mut times = Vec::new();
     loop {
@@ -126,15 +126,15 @@ fn key(number: u8) -> String {
     STANDARD.encode([number; 16])
 }
 
-/// The agent determines the time: its handler's process ends, and the client gets the answer.
+/// Measures the time until the handler has exited and the client has the response.
 #[test]
-fn a_handler_answers_a_query() {
+fn handler_response_reaches_client_promptly() {
     let quiet = Quiet::start(&["-event-handler=query:x=echo hi"], None, Fifo::new());
     let mut client = quiet.connect();
     promptly("an answer", || {
         let request = QueryRequest {
             name: "x".into(),
-            // The deadline is too late to wake anybody.
+            // The deadline is too far away to provide the wakeup.
             timeout: Some(Duration::from_secs(60)),
             ..QueryRequest::default()
         };
@@ -149,14 +149,13 @@ fn a_handler_answers_a_query() {
     });
 }
 
-/// The agent determines the time: its handler's process ends, and the sender of the query gets a packet with the
-/// answer.
+/// Measures the time until the handler has exited and the querying node has the response packet.
 #[test]
-fn a_handler_answers_a_query_of_another_node() {
-    /// The type of an application's message in memberlist's packets.
+fn handler_response_reaches_remote_node_promptly() {
+    /// memberlist's message type for application messages.
     const USER_MESSAGE: u8 = 8;
     const QUERY: u8 = 4;
-    /// A flag: do not pass the query on.
+    /// The query flag that suppresses rebroadcasting.
     const NO_BROADCAST: u8 = 2;
     let quiet = Quiet::start(&["-event-handler=query:x=echo hi"], None, Fifo::new());
     send_state(quiet.agent.gossip_port);
@@ -192,9 +191,9 @@ fn a_handler_answers_a_query_of_another_node() {
     });
 }
 
-/// Sends the state of a node that knows nobody. An agent takes no queries before it has the first one.
+/// Sends a push/pull with no members. An agent accepts no queries before its first push/pull.
 fn send_state(gossip_port: u16) {
-    /// The types of a push/pull, and of Serf's part of it.
+    /// The message types of a push/pull and of its Serf payload.
     const PUSH_PULL: u8 = 6;
     const STATE: u8 = 2;
     let times = ["EventLTime", "LTime", "QueryLTime"].map(|field| (field.into(), 1.into()));
@@ -207,13 +206,13 @@ fn send_state(gossip_port: u16) {
     let mut stream = TcpStream::connect(("127.0.0.1", gossip_port)).unwrap();
     let push_pull = [vec![PUSH_PULL], encode(&head), state].concat();
     stream.write_all(&push_pull).unwrap();
-    // It answers with its own state, and merges the other one.
+    // The agent responds with its own state and merges the received state.
     stream.read_to_end(&mut Vec::new()).unwrap();
 }
 
-/// The agent determines the time: a client's event starts the handlers, and each run starts the next one.
+/// A client's event starts the first handler run, and each run's exit must start the next.
 #[test]
-fn handlers_run_one_after_the_other() {
+fn queued_handlers_start_promptly() {
     let fifo = Fifo::new();
     let handler = fifo.handler("user:x", "$SERF_USER_LTIME");
     let quiet = Quiet::start(&[&handler], None, fifo);
@@ -230,10 +229,10 @@ fn handlers_run_one_after_the_other() {
     });
 }
 
-/// The agent determines the time: the answer comes after the file was replaced.
+/// The response is sent after the file has been replaced.
 #[test]
-fn tags_are_answered_when_their_file_is_written() {
-    let folder = folder_in_memory();
+fn tags_response_follows_file_write_promptly() {
+    let folder = tempdir_in_memory();
     let path = folder.path().join("tags");
     let file = format!("-tags-file={}", path.display());
     let fifo = Fifo::new();
@@ -257,10 +256,10 @@ fn tags_are_answered_when_their_file_is_written() {
     });
 }
 
-/// The agent determines the time: the answer comes after the file was replaced.
+/// The response is sent after the file has been replaced.
 #[test]
-fn keys_are_answered_when_their_file_is_written() {
-    let folder = folder_in_memory();
+fn key_response_follows_file_write_promptly() {
+    let folder = tempdir_in_memory();
     let path = folder.path().join("keys");
     std::fs::write(&path, format!(r#"["{}"]"#, key(0))).unwrap();
     let file = format!("-keyring-file={}", path.display());
@@ -292,16 +291,16 @@ fn keys_are_answered_when_their_file_is_written() {
     );
 }
 
-/// The agent determines the time: two of its intervals between attempts.
+/// Measures two retry intervals.
 #[test]
-fn a_join_is_tried_again_in_time() {
-    // Nobody else gets this port before the seed has it.
+fn join_is_retried_on_time() {
+    // The port stays reserved for the seed.
     let seed = TcpListener::bind(("127.0.0.1", free_port())).unwrap();
     let address = seed.local_addr().unwrap();
     let join = format!("-retry-join={address}");
     let (sender, tries) = channel();
     let sends_away = std::thread::spawn(move || {
-        // Refuse connections until there were enough attempts.
+        // Drop connections until enough attempts have been seen.
         while seed
             .accept()
             .is_ok_and(|_| sender.send(Instant::now()).is_ok())
@@ -336,9 +335,9 @@ fn a_join_is_tried_again_in_time() {
     fifo.wait("late", PATIENCE).expect("it has joined");
 }
 
-/// The agent determines the time: two intervals between its three attempts.
+/// Three attempts take two retry intervals.
 #[test]
-fn giving_up_to_join_ends_in_time() {
+fn exhausted_join_retries_exit_promptly() {
     promptly_within(2 * RETRY_INTERVAL + PROMPT, "giving up to join", || {
         let join = format!("-retry-join=127.0.0.1:{}", free_port());
         let arguments = [&*join, "-retry-interval=1s", "-retry-max=2"];
@@ -351,13 +350,13 @@ fn giving_up_to_join_ends_in_time() {
     });
 }
 
-/// The resolver and both agents determine the time: one joins the other and gets the answer.
+/// Covers the resolver and both agents: one agent joins the other and responds to the client.
 #[test]
-fn a_client_s_join_is_answered() {
+fn rpc_join_completes_promptly() {
     promptly("an answer to join", || {
         let pair = [start_quiet("-node=n1"), start_quiet("-node=n2")];
         let mut client = pair[0].connect();
-        // The resolver is asked for an address in this form.
+        // An address in this form goes through the resolver.
         let address = format!("127.1:{}", pair[1].agent.gossip_port);
         let begin = Instant::now();
         let joined = client.join(&[address], false).unwrap();
@@ -367,9 +366,9 @@ fn a_client_s_join_is_answered() {
     });
 }
 
-/// The joining agent determines the time, and the second for which the other combines member events.
+/// The bound includes the seed's one-second coalescing period.
 #[test]
-fn a_join_at_the_start_is_carried_out_at_once() {
+fn startup_join_runs_promptly() {
     promptly_within(TOGETHER + PROMPT, "a join at the start", || {
         let seed = start_quiet("-node=n1");
         let join = format!("-join=127.0.0.1:{}", seed.agent.gossip_port);
@@ -382,10 +381,10 @@ fn a_join_at_the_start_is_carried_out_at_once() {
     });
 }
 
-/// The agent determines the time: it finds another node late in a round, and joins after 100 ms without another one.
+/// The agent discovers a node late in a round, and joins once no further node has appeared for 100 ms.
 #[cfg(feature = "mdns")]
 #[test]
-fn a_node_that_is_discovered_is_joined_at_once() {
+fn discovered_node_is_joined_promptly() {
     let cluster = format!("quiet{}", std::process::id());
     let responder = responder::Responder::new(&cluster);
     let other = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -408,12 +407,12 @@ fn a_node_that_is_discovered_is_joined_at_once() {
     let mut tries = Vec::new();
     while tries.len() < DISCOVERIES_MAX && !tries.iter().any(Option::is_some) {
         let asker = responder.wait_question();
-        // A round sends a second question after half a second, which wakes the agent too. After a second it ignores
-        // answers.
+        // A round sends a second question after half a second, which also wakes the agent. Responses are ignored after one
+        // second.
         std::thread::sleep(Duration::from_millis(600));
         let begin = Instant::now();
         responder.answer(asker, port);
-        // A late join of the last attempt does not count.
+        // Ignore a late join from the previous attempt.
         let at = std::iter::from_fn(|| joined.recv_timeout(PROMPT).ok()).find(|at| *at > begin);
         tries.push(at.map(|at| at - begin));
     }
@@ -424,9 +423,9 @@ fn a_node_that_is_discovered_is_joined_at_once() {
     );
 }
 
-/// The agent determines the time, and the second for which it combines member events.
+/// The bound includes the one-second coalescing period.
 #[test]
-fn sighup_takes_over_new_tags_at_once() {
+fn sighup_applies_tags_promptly() {
     let configuration = |change| format!(r#"{{"tags": {{"change": "{change}"}}}}"#);
     let fifo = Fifo::new();
     let handler = fifo.handler("member-update", "$SERF_TAG_CHANGE");
@@ -443,9 +442,9 @@ fn sighup_takes_over_new_tags_at_once() {
     });
 }
 
-/// The agent determines the time, as there is no other node to tell of the leave.
+/// The leave is immediate, because there is no other node to notify.
 #[test]
-fn leaving_ends_in_time() {
+fn leave_exits_promptly() {
     for by_signal in [false, true] {
         promptly("leaving", || {
             let mut quiet = start_quiet("-node=n1");
@@ -464,9 +463,9 @@ fn leaving_ends_in_time() {
     }
 }
 
-/// The agent determines the time. It waits at most a second for clients, and there are none.
+/// The agent waits up to a second for clients at shutdown, but there are none here.
 #[test]
-fn sigterm_ends_at_once() {
+fn sigterm_exits_promptly() {
     promptly_within(Duration::from_millis(700), "the end", || {
         let mut quiet = start_quiet("-node=n1");
         let begin = Instant::now();
@@ -476,15 +475,15 @@ fn sigterm_ends_at_once() {
     });
 }
 
-/// The other tests rely on this: nothing wakes a lonely agent.
+/// The other tests rely on nothing waking a lone agent.
 #[test]
-fn an_agent_that_is_alone_has_no_timer_soon() {
+fn lone_idle_agent_does_not_wake() {
     let begin = Instant::now();
     let quiet = start_quiet("-node=n1");
     let _client = quiet.connect();
     quiet.wait_handlers();
     let (mut before, mut since) = (None, begin);
-    // The lines of its log may wait for each other for a tenth of a second.
+    // Log lines may be batched for a tenth of a second.
     wait_for("it sleeps", || {
         let now = sleeps(&quiet.agent);
         if now.is_none() || now != before {

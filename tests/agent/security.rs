@@ -1,4 +1,4 @@
-//! The claims of `tests/security-claims.md` that need a whole agent: access without a key, and the secrecy of keys.
+//! Verifies the claims in `tests/security-claims.md` that need a whole agent: unauthenticated access and the secrecy of keys.
 
 use std::fs::File;
 use std::net::UdpSocket;
@@ -33,7 +33,7 @@ fn auth(client: &mut RawClient, key: &str) -> String {
 }
 
 #[test]
-fn nothing_but_auth_is_answered_before_auth() {
+fn commands_are_rejected_before_auth() {
     let (agent, _folder) = agent();
     for command in serfling::wire::rpc::Command::ALL {
         if matches!(command.name(), "handshake" | "auth") {
@@ -57,7 +57,7 @@ fn nothing_but_auth_is_answered_before_auth() {
 }
 
 #[test]
-fn keys_show_in_no_log_no_stats_and_no_error() {
+fn secrets_never_appear_in_logs_stats_or_errors() {
     let (agent, _folder) = agent();
     let mut client = agent.client();
     let wrong = "wrong-key-that-may-be-a-typo-of-the-right-one";
@@ -93,14 +93,14 @@ fn holds(pid: u32, bytes: &[u8]) -> bool {
         let (start, end) = range.split_once('-').unwrap();
         let [start, end] = [start, end].map(|at| u64::from_str_radix(at, 16).unwrap());
         let mut content = vec![0; (end - start) as usize];
-        // Some areas of the system can't be read.
+        // Some mappings cannot be read.
         rest.starts_with("rw")
             && memory.read_exact_at(&mut content, start).is_ok()
             && content.windows(bytes.len()).any(|part| part == bytes)
     })
 }
 
-/// With the C library's usual settings, and with those of the packaged service.
+/// Runs with the C library's default settings and with the settings of the packaged service.
 #[test]
 fn a_removed_key_leaves_no_copy_in_memory() {
     let unit = concat!(env!("CARGO_MANIFEST_DIR"), "/dist/serfling.service");
@@ -116,14 +116,14 @@ fn a_removed_key_leaves_no_copy_in_memory() {
     }
 }
 
-/// Removes a key from two agents that start after these shell commands, and waits until it is gone. They have it from the
-/// configuration or from a keyring file.
+/// Starts two agents after running `shell`, removes an encryption key, and waits until no copy remains in memory. The key comes
+/// from either the configuration or a keyring file.
 fn remove_key(shell: &str, is_configured: bool) {
     let start = |join: &str| {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("keys.json");
         let (flag, text) = if is_configured {
-            // The keyring is kept beside the snapshot.
+            // The keyring is stored next to the snapshot.
             let snapshot = folder.path().join("snapshot");
             let text = format!(
                 r#"{{"encrypt_key": "{NEXT_KEY}", "snapshot_path": "{}"}}"#,
@@ -141,10 +141,10 @@ fn remove_key(shell: &str, is_configured: bool) {
             ..Surroundings::default()
         };
         let ports = (free_port(), free_port());
-        Agent::start_among(folder, Kind::Serfling, &arguments, surroundings, ports)
+        Agent::start_in_environment(folder, Kind::Serfling, &arguments, surroundings, ports)
     };
     let agent = start("-profile=local");
-    // Broadcasts end if there is somebody who gets them.
+    // Broadcasts leave the queue only if there is a peer to send them to.
     let _other = start(&format!("-join=127.0.0.1:{}", agent.gossip_port));
     let raw = decode_base64(NEXT_KEY).unwrap();
     let holds_it = || [&raw, NEXT_KEY.as_bytes()].map(|key| holds(agent.child.id(), key));
@@ -175,7 +175,7 @@ fn forged_gossip_without_the_key_changes_nothing() {
         ..Claim::default()
     })
     .to_bytes();
-    // Without encryption, and with the first byte of an encrypted packet.
+    // Send the message as plaintext, and prefixed with the first byte of an encrypted packet.
     let sealed: Vec<u8> = std::iter::once(1).chain(forged.iter().copied()).collect();
     let before = client.stat("gossip", "decrypt_errors");
     wait_for("both are counted", || {

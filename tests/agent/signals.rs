@@ -1,4 +1,4 @@
-//! Compares the effect of signals on an agent with Serf's.
+//! Compares the agent's signal handling with Serf's.
 
 use std::fs::File;
 use std::process::Command;
@@ -10,17 +10,16 @@ use crate::common::agent::{Agent, Kind, Surroundings, free_port};
 use crate::common::raw::map;
 use crate::common::wait_for;
 
-/// Signals that both survive, by number: HUP, USR1, USR2, PIPE, ALRM, CHLD, CONT, URG, XCPU, XFSZ, VTALRM, PROF, WINCH,
-/// IO and PWR.
+/// Signals that both agents survive: HUP, USR1, USR2, PIPE, ALRM, CHLD, CONT, URG, XCPU, XFSZ, VTALRM, PROF, WINCH, IO and PWR.
 const BORNE: [u8; 15] = [1, 10, 12, 13, 14, 17, 18, 23, 24, 25, 26, 27, 28, 29, 30];
-/// Signals that may stop both: TSTP, TTIN and TTOU. They are not tried, as nobody would continue the process.
+/// Signals that may suspend both agents: TSTP, TTIN and TTOU. Each is followed by CONT.
 const STOPPING: [u8; 3] = [20, 21, 22];
-/// Signals that end both: INT, QUIT, ILL, TRAP, ABRT, BUS, FPE, KILL, SEGV, TERM, STKFLT, SYS and the first real-time
-/// signal.
+/// Signals that terminate both agents: INT, QUIT, ILL, TRAP, ABRT, BUS, FPE, KILL, SEGV, TERM, STKFLT, SYS and the first
+/// real-time signal.
 const FATAL: [u8; 13] = [2, 3, 4, 5, 6, 7, 8, 9, 11, 15, 16, 31, 34];
-/// Number of attempts to have Serf's agent leave in time.
+/// Number of retries for a Serf agent that is not ready for the signal or leaves too slowly.
 const TRIES_MAX: usize = 4;
-/// The other real-time signals, which both survive.
+/// The remaining real-time signals, which both agents survive.
 const REAL_TIME: std::ops::RangeInclusive<u8> = 35..=64;
 
 fn send(agent: &Agent, signal: u8) {
@@ -30,11 +29,12 @@ fn send(agent: &Agent, signal: u8) {
 }
 
 #[test]
-fn signals_that_the_reference_ignores_are_ignored() {
+fn nonfatal_signals_match_serf() {
     for kind in Kind::BOTH {
         let mut agent = Agent::start(kind, &[]);
         let mut client = agent.client();
-        // Serf handles the first ones, such as HUP, only a moment after it has begun to serve.
+        // Send the real-time signals first, because Serf installs handlers for signals such as HUP only shortly after it starts
+        // serving.
         for signal in REAL_TIME.chain(BORNE) {
             send(&agent, signal);
             client.ok("stats", None);
@@ -49,16 +49,16 @@ fn signals_that_the_reference_ignores_are_ignored() {
     }
 }
 
-/// The exit code of an agent that gets a signal as soon as it serves. `None`: it has handled none.
+/// The exit code of an agent that is signaled as soon as it is serving, or `None` if the signal killed it.
 fn code_after(kind: Kind, signal: u8) -> Option<i32> {
-    // A crash must not leave core files in the test's folder.
+    // A crash must not leave core files in the test's directory.
     let surroundings = Surroundings {
         shell: "ulimit -c 0",
         ..Surroundings::default()
     };
     let folder = tempfile::tempdir().unwrap();
     let ports = (free_port(), free_port());
-    let mut agent = Agent::start_among(folder, kind, &[], surroundings, ports);
+    let mut agent = Agent::start_in_environment(folder, kind, &[], surroundings, ports);
     wait_for("it serves", || agent.log().contains("Log data will now"));
     send(&agent, signal);
     if kind == Kind::Serfling && matches!(signal, 7 | 11) {
@@ -73,7 +73,7 @@ fn code_after(kind: Kind, signal: u8) -> Option<i32> {
 }
 
 #[test]
-fn signals_that_end_the_reference_end_the_agent() {
+fn fatal_signals_match_serf() {
     for signal in FATAL {
         let mut codes = Kind::BOTH.map(|kind| code_after(kind, signal));
         for _ in 0..TRIES_MAX {
@@ -83,7 +83,7 @@ fn signals_that_end_the_reference_end_the_agent() {
             println!("The reference was not ready for signal {signal}, or too slow: {codes:?}");
             codes[0] = code_after(Kind::Reference, signal);
         }
-        // The report of a crash differs: Go's runtime prints details and exits with 2.
+        // Crashes are reported differently: Go's runtime prints details and exits with 2.
         if matches!(signal, 2 | 15) {
             assert_eq!(codes[0], codes[1], "signal {signal}");
         } else {
@@ -92,7 +92,7 @@ fn signals_that_end_the_reference_end_the_agent() {
     }
 }
 
-/// The metrics that an agent of this kind prints on standard error at SIGUSR1, after an event, up to this text.
+/// Sends an event, then SIGUSR1 until the metrics on standard error contain `last`. Returns that output.
 fn figures(kind: Kind, last: &str) -> String {
     let folder = tempfile::tempdir().unwrap();
     let errors = folder.path().join("errors");
@@ -102,7 +102,7 @@ fn figures(kind: Kind, last: &str) -> String {
     };
     let ports = (free_port(), free_port());
     let logs = tempfile::tempdir().unwrap();
-    let agent = Agent::start_among(logs, kind, &[], surroundings, ports);
+    let agent = Agent::start_in_environment(logs, kind, &[], surroundings, ports);
     let body = map([
         ("Name", "deploy".into()),
         ("Payload", "".into()),
@@ -111,7 +111,7 @@ fn figures(kind: Kind, last: &str) -> String {
     agent.client().ok("event", Some(body));
     wait_for("the event", || agent.log().contains("user-event: deploy"));
     let mut text = String::new();
-    // Serf reports intervals of ten seconds that have ended.
+    // Serf reports only completed ten-second intervals.
     wait_for("the figures", || {
         agent.signal(Signal::USR1);
         std::thread::sleep(Duration::from_millis(100));
@@ -134,11 +134,11 @@ fn names(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn usr1_shows_the_figures_on_standard_error() {
+fn sigusr1_dumps_metrics_to_stderr() {
     let ours = figures(Kind::Serfling, "refused:\n");
     let shown = names(&ours);
     for name in names(&figures(Kind::Reference, "serf.events'")) {
-        // Ours has no metrics of Go's runtime, none for single event names, and no times except those of probes.
+        // serfling has no Go runtime metrics, no per-event-name metrics, and no timings other than for probes.
         let left_out = [".runtime.", ".serf.events.deploy", ".memberlist.gossip"];
         if !left_out.iter().any(|part| name.contains(part)) {
             assert!(shown.contains(&name), "{name} is not in {ours}");

@@ -1,5 +1,5 @@
-//! Scripts that start, stop and monitor an agent, like those in common use. Each must have the same result with
-//! Serf's agent and with ours. `addresses.rs` covers containers without a default route and IPv6-only networks.
+//! Typical scripts that start, stop and monitor an agent. Each must give the same result with Serf and with serfling.
+//! `addresses.rs` covers containers without a default route and IPv6-only networks.
 
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
@@ -7,8 +7,8 @@ use std::process::{Command, Output, Stdio};
 use crate::common::agent::{Kind, free_port};
 use crate::common::mounts::with_own_mounts;
 
-/// The beginning of every script: a time limit, and a function that waits for a condition. `$AGENT` is an agent's
-/// command line, and `$CLI` runs a command.
+/// The prelude of every script, with a function that waits for a condition with a timeout. `$AGENT` is an agent's command line,
+/// and `$CLI` runs a client command.
 const PRELUDE: &str = r#"
 AGENT="$PROGRAM agent -node=n1 -bind=127.0.0.1:$GOSSIP -rpc-addr=127.0.0.1:$RPC"
 CLI=$PROGRAM
@@ -24,7 +24,7 @@ patiently() {
 gone() { ! kill -0 "$1"; }
 "#;
 
-/// Runs a script with an agent of this kind in its own folder.
+/// Runs a script in `folder` with the given implementation.
 fn run(kind: Kind, folder: &Path, script: &str) -> Output {
     Command::new("sh")
         .args(["-c", &format!("{PRELUDE}{script}")])
@@ -37,11 +37,11 @@ fn run(kind: Kind, folder: &Path, script: &str) -> Output {
         .unwrap()
 }
 
-/// Number of attempts with Serf's agent. It handles signals only a moment after it has begun to serve, gives up a leave after three
-/// seconds, and may end before its answer to `leave` is out.
+/// Number of attempts with the Serf agent. It installs signal handlers only shortly after it starts serving, abandons a leave
+/// after three seconds, and may exit before sending its response to `leave`.
 const TRIES_MAX: usize = 4;
 
-/// Runs a script with both kinds of agents. It must succeed and print this text.
+/// Runs a script with both implementations. The script must succeed and print `expected`.
 fn both(script: &str, expected: &str) {
     for (kind, tries) in [(Kind::Reference, TRIES_MAX), (Kind::Serfling, 1)] {
         let mut said = String::new();
@@ -57,18 +57,18 @@ fn both(script: &str, expected: &str) {
 }
 
 #[test]
-fn a_start_script_with_nohup_and_a_listener_on_the_log() {
+fn nohup_script_with_log_watcher_works() {
     both(
         r#"
 nohup $AGENT > log 2> errors &
 pid=$!
 patiently grep -q '^==> Log data will now stream in as it occurs:$' log
-# It listens as others do: by the form of the lines, indentation and all.
+# Match the exact line format, including indentation, as real log watchers do.
 tail -n +1 -f log > heard &
 listener=$!
 $CLI event deploy v1 > /dev/null
 patiently grep -E '^    [0-9]{4}/[0-9/]{5} [0-9:]{8} \[INFO\] agent: Received event: user-event: deploy$' heard
-# The terminal goes, and the agent takes that for a wish to read its configuration again.
+# The terminal closes, and the agent treats the SIGHUP as a reload request.
 kill -HUP $pid
 patiently grep -qx '==> Reloading configuration...' heard
 grep -x '==> Caught signal: hangup' heard
@@ -85,7 +85,7 @@ cat errors
 }
 
 #[test]
-fn a_supervisor_that_takes_standard_error_for_failure() {
+fn supervisor_that_treats_stderr_as_failure_works() {
     both(
         r#"
 supervise() {
@@ -103,7 +103,7 @@ wait
 }
 
 #[test]
-fn an_init_script_with_a_pid_file() {
+fn init_script_with_pid_file_works() {
     both(
         r#"
 start() {
@@ -135,7 +135,7 @@ grep -o '\[WARN\] serf: Shutdown without a Leave$' log
 }
 
 #[test]
-fn a_unit_with_a_quoted_empty_variable() {
+fn unit_with_quoted_empty_variable_works() {
     both(
         r#"
 EXTRA=
@@ -152,7 +152,7 @@ cat errors
 }
 
 #[test]
-fn a_start_that_fails_says_so_on_standard_output() {
+fn startup_errors_go_to_stdout() {
     both(
         r#"
 for flags in -snapshot=/nowhere/at/all -join=127.0.0.1:1 -encrypt=x -config-file=/nowhere; do
@@ -167,7 +167,7 @@ exit 0
 }
 
 #[test]
-fn the_packaged_service_has_keys_that_no_other_user_can_read() {
+fn packaged_service_keeps_secrets_private() {
     let dist = Path::new(env!("CARGO_MANIFEST_DIR")).join("dist");
     let unit = std::fs::read_to_string(dist.join("serfling.service")).unwrap();
     let packages = std::fs::read_to_string(dist.join("release")).unwrap();
@@ -175,7 +175,7 @@ fn the_packaged_service_has_keys_that_no_other_user_can_read() {
     assert!(unit.contains("\nLoadCredential=secrets.json:/etc/serfling/secrets.json\n"));
     let mut lines = unit.lines();
     let start = lines.find_map(|line| line.strip_prefix("ExecStart="));
-    // Every user must be able to get there, which `TMPDIR` may not allow.
+    // The directory must be accessible to all users, which `TMPDIR` may not be.
     let folder = tempfile::tempdir_in("/tmp").unwrap();
     let settings = folder.path().join("agent.json");
     std::fs::copy(dist.join("agent.json"), settings).unwrap();
@@ -200,7 +200,7 @@ export CREDENTIALS_DIRECTORY=$PWD/copies
 {start} -bind=127.0.0.1:$GOSSIP -rpc-addr=127.0.0.1:$RPC -snapshot=snapshot > log &
 patiently $CLI info -rpc-auth=opensesame
 $CLI info 2>&1 | grep -o 'Authentication required'
-# A reload can't get a new copy, and names keys that others can read.
+# A reload cannot refresh the copy, and warns about world-readable secrets.
 touch -d 2000-01-01 copies/secrets.json
 chmod 755 .
 echo '{{"rpc_auth": "opensesame"}}' > keys.json
@@ -209,7 +209,7 @@ kill -HUP $!
 patiently grep 'secrets.json has changed; restart the service to apply the change' log
 patiently grep 'keys.json contains secrets and is world-readable; move them to secrets.json' log
 kill $!
-# A file that somebody with a strict umask has written.
+# A file written under a strict umask.
 echo '{{}}' > cluster.json
 chmod 000 cluster.json
 {start} -bind=127.0.0.1:$GOSSIP -rpc-addr=127.0.0.1:$RPC -snapshot=snapshot > strict
@@ -224,7 +224,7 @@ grep -o 'run: chmod .*' strict
     );
 }
 
-/// Runs the start script for OpenWrt with `-check`, with helpers that replace procd's.
+/// Runs the OpenWrt init script with `-check`, using stubs for procd's helpers.
 const PROCD: &str = r#"
 procd_open_instance() { :; }
 procd_close_instance() { :; }
@@ -235,7 +235,7 @@ start_service
 "#;
 
 #[test]
-fn openwrt_starts_the_agent_with_a_configuration_that_is_valid() {
+fn openwrt_configuration_is_valid() {
     let files = Path::new(env!("CARGO_MANIFEST_DIR")).join("dist/openwrt/files");
     let packaged = std::fs::read_to_string(files.join("agent.json")).unwrap();
     let (rpc, gossip) = (free_port(), free_port());
@@ -258,10 +258,10 @@ fn openwrt_starts_the_agent_with_a_configuration_that_is_valid() {
 }
 
 #[test]
-fn only_root_may_write_what_is_installed_whatever_the_mask_is() {
-    let name = "start_scripts::only_root_may_write_what_is_installed_whatever_the_mask_is";
+fn installed_files_are_root_writable_only_regardless_of_umask() {
+    let name = "start_scripts::installed_files_are_root_writable_only_regardless_of_umask";
     with_own_mounts(name, || {
-        // Nothing of this machine changes. A unit of an earlier installation is there, and everybody may write to it.
+        // Private mounts keep the host unchanged. A world-writable unit from an earlier installation is already present.
         let script = r#"
             for folder in /usr/local /etc /var/lib /run; do mount -t tmpfs -o mode=755 tmpfs $folder; done
             umask 0

@@ -1,7 +1,7 @@
-//! Checks that an agent stays within its memory budget under overload, and reports what it sheds.
+//! Checks that an agent stays within its memory budget under overload, and reports the load that it sheds.
 //!
-//! Where the machine allows it, the agent runs in a cgroup, must find the limit by itself, and is killed if it exceeds it. Elsewhere
-//! it gets the budget as an option. Either way, its peak of anonymous memory must stay below the budget.
+//! Where the host allows it, the agent runs in a cgroup, must detect the limit itself, and is killed if it exceeds the limit.
+//! Elsewhere, the budget is passed as an option. Either way, peak anonymous memory must stay below the budget.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -64,7 +64,7 @@ impl SmallHost {
 
     /// Runs an attack, and returns whether the agent has stayed within its budget so far.
     fn survives(&mut self, case: &Case) -> bool {
-        // Some attacks insist on the limits of a large host, such as room for 1,500 clients.
+        // Some attacks assert limits of a large host, such as capacity for 1,500 clients.
         let _ = catch_unwind(AssertUnwindSafe(|| (case.attack)(&self.stage)));
         let peak = self.peak();
         println!("{:<60} {:?} KiB", case.name, peak.map(|bytes| bytes / 1024));

@@ -1,4 +1,4 @@
-//! A case: an attack on an agent, and the conditions during and after it.
+//! Runs one attack on an agent and checks the invariants during and after it.
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -13,23 +13,24 @@ use crate::stage::{Stage, fresh};
 use crate::watch::{Bystander, Waits, times};
 use crate::wire::list;
 
-/// Time limit for the answer of a release build to another client.
+/// Maximum response latency that a bystander may see in a release build.
 const WAIT_MAX: Duration = Duration::from_millis(50);
 /// A debug build may be this many times slower.
 const SLOWER: u32 = 16;
-/// Number of attempts for each case. A delay that the agent causes comes back, one that the machine causes does not.
+/// Number of attempts per case. A delay caused by the agent recurs, whereas one caused by the machine does not.
 pub(crate) const TRIES: usize = 3;
-/// If the machine held up the agent for longer, the case is not valid: a peer's probe times out after half a second.
+/// If the machine stalled the agent for longer than this, suspicions are excused, because a peer's probe times out after half a
+/// second.
 const MACHINE_MAX: Duration = Duration::from_millis(200);
 /// How long to wait for an event before sending another.
 const EVENT_TIME: Duration = Duration::from_secs(1);
-/// How much more memory the agent may keep, in KiB.
+/// Allowed lasting memory growth, in KiB.
 const GROWTH_KIB_MAX: u64 = 4 * 1024;
 
 /// An attack on an agent.
 pub(crate) struct Case {
     pub(crate) name: &'static str,
-    /// Additional memory that may stay after the attack, in MiB, if it is limited and freed later.
+    /// Additional memory that may remain after the attack, in MiB, for state that is bounded and freed later.
     pub(crate) keeps_mib: u64,
     pub(crate) attack: fn(&Stage),
 }
@@ -39,7 +40,7 @@ pub(crate) struct Outcome {
     name: &'static str,
     took: Duration,
     pub(crate) waits: Waits,
-    /// Resident memory, in KiB: the peak during the case above the value before, and the part that stayed.
+    /// Growth of resident memory in KiB: at its peak, and remaining after the case.
     peak_kib: u64,
     kept_kib: i64,
     /// The peers that suspect the agent.
@@ -65,18 +66,18 @@ impl fmt::Display for Outcome {
     }
 }
 
-/// The head of the table of results.
+/// The header of the results table.
 pub(crate) const HEAD: &str = "\
 case                                                       longest wait   by the clock     peak   kept       time  wrong";
 
-/// The time limit for answers. `SERFLING_TEST_PROGRAM` selects a release build.
+/// The latency limit for this build. `SERFLING_TEST_PROGRAM` selects a release build.
 pub(crate) fn wait_max() -> Duration {
     let built_for_use = !cfg!(debug_assertions) || std::env::var("SERFLING_TEST_PROGRAM").is_ok();
     WAIT_MAX * if built_for_use { 1 } else { SLOWER }
 }
 
 impl Case {
-    /// Runs the attack, and repeats it if a delay or a suspicion may have been the machine's fault.
+    /// Runs the attack, and repeats it if a delay or suspicion may have been caused by the machine.
     pub(crate) fn run(&self, stage: &Stage) -> Outcome {
         let mut outcome = self.run_once(stage);
         for _ in 1..TRIES {
@@ -142,7 +143,7 @@ impl Case {
         if after > allowed {
             wrong.push("memory is kept".to_owned());
         }
-        // If the machine kept the agent from running for this long, peers may suspect it.
+        // Peers may legitimately suspect an agent that was descheduled for long.
         let held_up = waits.by_the_clock.saturating_sub(waits.longest);
         let suspecting = stage.peers.iter().zip(suspected);
         let suspecting = suspecting
@@ -165,14 +166,14 @@ fn suspicions(peer: &Agent) -> usize {
     peer.log().matches("Suspect n1 has failed").count()
 }
 
-/// Whether the agent's process runs. A process that has ended but was not waited for has no memory.
+/// Whether the agent's process is running. A zombie process reports no memory.
 pub(crate) fn lives(agent: &Agent) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{}/status", agent.child.id()));
     status.is_ok_and(|status| status.contains("VmRSS"))
 }
 
-/// Waits until the agent has at most this much memory, in KiB, or is no longer busy with what it was sent. Returns how much it
-/// has.
+/// Waits until the agent's resident memory is at most `allowed` KiB or the agent has finished processing the attack. Returns the
+/// resident memory.
 fn settle_memory(victim: &Agent, allowed: u64) -> u64 {
     let begun = Instant::now();
     let mut started = begun;
@@ -199,7 +200,7 @@ fn aftermath(stage: &Stage) -> Result<(), String> {
     let [reference, ours] = &stage.peers;
     let mut asking = client(ours)?;
     let mut victim = client(&stage.victim)?;
-    // A node that was told that others are gone must first learn the truth.
+    // A node that received false failure claims must first see them refuted.
     let mut all = [client(&stage.victim)?, client(reference)?, client(ours)?];
     let mut views = String::new();
     let agreed = until("not all are believed alive", || {
@@ -215,7 +216,7 @@ fn aftermath(stage: &Stage) -> Result<(), String> {
         let joined = call(&mut victim, "join", join.clone());
         joined.is_ok_and(|body| body.is_some_and(|body| number(&body, "Num") == 1))
     })?;
-    // A node with a Lamport time far ahead passes it on with its own events.
+    // A node whose Lamport clock is far ahead propagates that time with its own events.
     let mut hears = [listener(&stage.victim)?, listener(reference)?];
     let nonce = fresh();
     until("events do not pass", || {
@@ -225,7 +226,7 @@ fn aftermath(stage: &Stage) -> Result<(), String> {
         let sent = send(&mut victim, "n1").and_then(|()| send(&mut asking, "p2"));
         let from = ["p2", "n1"].map(|from| format!("from-{from}-{nonce}"));
         let mut pairs = hears.iter_mut().zip(&from);
-        sent.is_ok() && pairs.all(|(listener, name)| hears_of(listener, name))
+        sent.is_ok() && pairs.all(|(listener, name)| receives_event(listener, name))
     })?;
     // A single query may be lost, but not several in a row.
     until("queries are not answered", || {
@@ -260,8 +261,8 @@ fn listener(agent: &Agent) -> Result<RawClient, String> {
     Ok(listener)
 }
 
-/// Whether it gets an event with this beginning of its name soon.
-fn hears_of(listener: &mut RawClient, name: &str) -> bool {
+/// Whether an event with this name prefix arrives soon.
+fn receives_event(listener: &mut RawClient, name: &str) -> bool {
     let records = std::iter::from_fn(|| listener.try_read(EVENT_TIME));
     let mut names =
         records.filter_map(|(record, _)| Some(field(&record, "Name")?.as_str()?.to_owned()));
@@ -285,7 +286,7 @@ fn client(agent: &Agent) -> Result<RawClient, String> {
     greeted.ok_or_else(|| format!("no client gets into {}", name(agent)))
 }
 
-/// Sends a request and reads the answer. Returns the body if the command has one.
+/// Sends a request and reads the response. Returns the body if the command has one.
 fn call(client: &mut RawClient, command: &str, body: Value) -> Result<Option<Value>, String> {
     let lost = || format!("{command}: no answer");
     client.send(command, (!body.is_nil()).then_some(body));

@@ -1,7 +1,7 @@
-//! How long clients of each port wait in a cluster of 16,000 members, while others put a load on it.
+//! Measures client latency on each port of an agent with 16,000 members, under various loads.
 //!
-//! One process answers for all members but the agent. The table has a row for each load and a column for each port with a
-//! bystander.
+//! One process impersonates all members except the agent. The results table has a row for each load and a column for each port
+//! with a bystander.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream, UdpSocket};
@@ -22,7 +22,7 @@ use crate::stage::{self, connect, say, seal_stream};
 use crate::watch::{Bystander, Waits};
 use crate::wire::{event, node_state, push_pull};
 
-/// An agent accepts slightly more members that have not answered.
+/// Slightly below the agent's limit of unverified members.
 const MEMBERS: usize = 16_000;
 /// How long a load lasts.
 const TIME: Duration = Duration::from_secs(2);
@@ -76,7 +76,7 @@ impl Crowd {
         }
     }
 
-    /// The longest waits at the ports of RPC, HTTP and DNS during a load.
+    /// The worst latencies on the RPC, HTTP and DNS ports during a load.
     pub(crate) fn wait_during(&self, load: &Load) -> [Waits; 3] {
         let http = TcpStream::connect(("127.0.0.1", self.http_port)).unwrap();
         http.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -99,7 +99,7 @@ impl Crowd {
         bystanders.map(Bystander::end)
     }
 
-    /// The longest wait at the port of RPC while a shot is repeated.
+    /// The worst RPC latency while a single-message attack is repeated.
     pub(crate) fn wait_after(&self, shot: fn() -> Shot) -> Waits {
         const TIMES: usize = 8;
         let bystander = Bystander::of(&self.agent);
@@ -132,7 +132,7 @@ impl Crowd {
         bystander.end()
     }
 
-    /// What memory the agent holds, and held at most since the last call.
+    /// The agent's resident memory, and its peak since the last call.
     pub(crate) fn memory(&self) -> String {
         let [held, most] = ["VmRSS", "VmHWM"].map(|key| self.agent.status_kib(key) / 1024);
         // This resets the peak.
@@ -140,12 +140,12 @@ impl Crowd {
         format!("{held} MiB, at most {most}")
     }
 
-    /// Clients of a port that say this.
+    /// Connects `count` clients that each send `bytes`.
     fn clients(&self, count: usize, port: u16, bytes: &[u8]) -> Vec<TcpStream> {
         (0..count).filter_map(|_| connect(port, bytes)).collect()
     }
 
-    /// Clients that ask again and again, and read all that they get.
+    /// Runs clients that repeat a request and read the responses.
     fn readers(&self, count: usize, port: u16, hello: &[u8], asked: &[u8]) {
         let clients = self.clients(count, port, hello);
         let end = Instant::now() + TIME;
@@ -190,7 +190,7 @@ impl Drop for Crowd {
     }
 }
 
-/// What others do meanwhile.
+/// A background load.
 pub(crate) struct Load {
     pub(crate) name: &'static str,
     put: fn(&Crowd),
@@ -213,7 +213,7 @@ fn http(crowd: &Crowd, path: &str) {
     crowd.readers(40, crowd.http_port, b"", &get(path));
 }
 
-/// Connections that stay for the time of a load, and then end all at once.
+/// Holds connections for the duration of a load, then closes them all at once.
 fn hold(connections: Vec<TcpStream>) {
     std::thread::sleep(TIME);
     drop(connections);
@@ -350,7 +350,7 @@ pub(crate) const LOADS: &[Load] = &[
     Load {
         name: "DNS: 40 clients over TCP that ask for all members",
         put: |crowd| {
-            // The services of all.serf.
+            // The SRV records of `all.serf`.
             let question = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x03all\x04serf\0\0\x21\0\x01";
             let asked = [&[0, question.len() as u8][..], question].concat();
             crowd.readers(40, crowd.dns_port, b"", &asked);

@@ -1,4 +1,4 @@
-//! A short run of the fuzz targets, with the stored seeds and random changes of them.
+//! A short run of the fuzz targets on the stored seeds and random mutations of them.
 
 #[path = "../../fuzz/cost_harness.rs"]
 mod cost_harness;
@@ -165,12 +165,12 @@ fn expressions() {
     run("expression", expression_harness::expression, 1000);
 }
 
-/// Time for searching the most expensive input, in seconds. Without it there is a fixed number of attempts.
+/// Time to search for the most expensive input, in seconds. If unset, a fixed number of attempts is made.
 const SECONDS_VARIABLE: &str = "SERFLING_FUZZ_SECONDS";
-/// The processor time that a single call may take in a search of an hour, in a release build.
+/// Maximum CPU time of a single call during an hour-long search in a release build.
 const TIME_MAX: Duration = Duration::from_millis(50);
 
-/// Changes conversations at random and continues with the most expensive ones, like a fuzzer without coverage data.
+/// Mutates conversations at random and keeps the most expensive ones, like a fuzzer that is guided by cost instead of coverage.
 #[test]
 fn costs() {
     let seconds = std::env::var(SECONDS_VARIABLE).ok();
@@ -204,7 +204,7 @@ fn costs() {
     println!("{tries} conversations, at most {slowest:?} in one call");
 }
 
-/// Keeps a conversation if it takes longer than the quickest one so far.
+/// Adds a conversation to the corpus. If the corpus is full, it replaces the cheapest entry, provided that it is more expensive.
 fn keep(known: &mut Vec<(Duration, Vec<u8>)>, time: Duration, data: Vec<u8>) {
     const KEPT_MAX: usize = 64;
     if known.len() >= KEPT_MAX {

@@ -1,4 +1,4 @@
-//! A member of the cluster that answers probes correctly, and otherwise lies.
+//! A malicious cluster member that acks probes correctly but forges other messages.
 
 use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
@@ -14,24 +14,24 @@ use crate::common::raw::{field, number, text};
 use crate::stage::{self, Stage, fresh};
 use crate::wire::{self, ACK, DEAD, PING};
 
-/// Time between checks whether it must end.
-const LOOKS_UP: Duration = Duration::from_millis(20);
+/// Interval between checks of the stop flag.
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A query that it has received.
+/// A query that the malicious member has received.
 pub(crate) struct Heard {
     pub(crate) name: String,
     pub(crate) id: u32,
     pub(crate) ltime: u64,
-    /// The port for the answers.
+    /// The port for responses.
     pub(crate) port: u16,
 }
 
-/// The lies of a member.
+/// The behavior of a malicious member.
 #[derive(Clone, Copy)]
 pub(crate) struct Lies {
     /// Returns the payload of its acks.
     pub(crate) ack: fn() -> Vec<u8>,
-    /// Returns the packets with which it answers a query.
+    /// Returns the packets with which the member responds to a query.
     pub(crate) answers: fn(&Heard) -> Vec<Vec<u8>>,
     pub(crate) stream_answers: fn(&Heard) -> Vec<Vec<u8>>,
     /// Handles a stream that another node opens.
@@ -39,7 +39,7 @@ pub(crate) struct Lies {
 }
 
 impl Lies {
-    /// No lies: it only answers probes.
+    /// Acks probes and does nothing else.
     pub(crate) const NONE: Self = Self {
         ack: Vec::new,
         answers: |_| Vec::new(),
@@ -95,7 +95,7 @@ impl<'a> Liar<'a> {
 }
 
 impl Drop for Liar<'_> {
-    /// It leaves gracefully.
+    /// Leaves the cluster gracefully.
     fn drop(&mut self) {
         let gone = wire::accusation(DEAD, &self.name, &self.name, 1_000_000);
         let intent = wire::intent(wire::LEAVE, &self.name, 1_000_000);
@@ -114,13 +114,13 @@ pub(crate) fn accept(listener: &TcpListener, lies: Lies, stop: &AtomicBool) {
                 stream.set_nonblocking(false).unwrap();
                 std::thread::spawn(move || (lies.serve)(stream));
             }
-            Err(_) => std::thread::sleep(LOOKS_UP),
+            Err(_) => std::thread::sleep(STOP_POLL_INTERVAL),
         }
     }
 }
 
 pub(crate) fn listen(socket: &UdpSocket, envelope: &Envelope, lies: Lies, stop: &AtomicBool) {
-    socket.set_read_timeout(Some(LOOKS_UP)).unwrap();
+    socket.set_read_timeout(Some(STOP_POLL_INTERVAL)).unwrap();
     let (mut buffer, mut scratch) = (vec![0; 65536], PacketScratch::default());
     while !stop.load(Ordering::Relaxed) {
         let Ok((length, from)) = socket.recv_from(&mut buffer) else {
@@ -154,7 +154,7 @@ pub(crate) fn listen(socket: &UdpSocket, envelope: &Envelope, lies: Lies, stop: 
     }
 }
 
-/// Answers a query.
+/// Sends the forged responses to a query.
 fn lie(socket: &UdpSocket, envelope: &Envelope, lies: Lies, query: &Value) {
     let heard = Heard {
         name: text(query, "Name"),
@@ -164,7 +164,7 @@ fn lie(socket: &UdpSocket, envelope: &Envelope, lies: Lies, query: &Value) {
     };
     for (at, answer) in (lies.answers)(&heard).iter().enumerate() {
         let _ = socket.send_to(&stage::seal(envelope, answer), ("127.0.0.1", heard.port));
-        // Pause, so that the system's buffer does not overflow.
+        // Pause, so that the receiver's socket buffer does not overflow.
         if at % 32 == 31 {
             std::thread::sleep(Duration::from_millis(2));
         }

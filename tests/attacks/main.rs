@@ -1,16 +1,16 @@
-//! Checks that an agent under attack still serves other clients, and that no trace remains afterwards.
+//! Checks that an agent under attack keeps serving other clients and recovers completely afterwards.
 //!
-//! Each case attacks a real agent with two peers, one of them Serf. Meanwhile a bystander, a client with its
-//! own connection and thread, sends one request after the other. Its longest wait is limited, no peer may suspect the
-//! agent, the agent's memory must return to its old value, and later queries, key operations, joins and events must
-//! work.
+//! Each case attacks a real agent with two peers, one of which is a Serf agent. Meanwhile a bystander, a client with its own
+//! connection and thread, sends requests in a loop. The bystander's worst latency must stay within a limit, no peer may suspect
+//! the agent, and the agent's memory must return to its previous level. Queries, key operations, joins and events must work
+//! afterwards.
 //!
-//! The waits exclude the time in which the agent could have run but the machine ran something else. The scheduler
-//! reports that time for each process, so a busy machine changes little. A too long wait must occur in every attempt to
-//! count. A debug build may take eight times as long.
+//! Latencies exclude the time during which the agent was runnable but not scheduled. The kernel reports that time for each
+//! process, so a busy machine has little effect. A latency violation counts only if it occurs in every attempt. The limit is 16
+//! times higher for a debug build.
 //!
-//! A few cases of each kind are among the usual tests. `tests/scripts/bystander` runs all of them against a release build
-//! and prints the tables; `tests/scripts/bystander reference` does the same to Serf. Both take minutes.
+//! The default test run includes a few cases of each kind. `tests/scripts/bystander` runs all cases against a release build and
+//! prints the tables, and `tests/scripts/bystander reference` does the same against Serf. Both take minutes.
 
 #![allow(
     clippy::expect_used,
@@ -44,7 +44,7 @@ use watch::Waits;
 
 /// If this variable is set, only cases whose names contain its value run.
 const ONLY: &str = "BYSTANDER_CASE";
-/// If this variable is set, the agents' logs are copied to that folder.
+/// If this variable is set, the agents' logs are copied to that directory.
 const LOGS: &str = "BYSTANDER_LOGS";
 
 fn wanted(case: &Case) -> bool {
@@ -52,7 +52,11 @@ fn wanted(case: &Case) -> bool {
 }
 
 /// Runs all these cases against one agent.
-fn hold_out(title: &str, setting: Setting<'_>, cases: impl IntoIterator<Item = &'static Case>) {
+fn run_attack_cases(
+    title: &str,
+    setting: Setting<'_>,
+    cases: impl IntoIterator<Item = &'static Case>,
+) {
     let mut wanted = cases.into_iter().filter(|case| wanted(case)).peekable();
     if wanted.peek().is_none() {
         return;
@@ -113,7 +117,7 @@ const USUAL: &[&str] = &[
 ];
 
 #[test]
-fn a_few_of_each_hold_nobody_up() {
+fn sample_attacks_do_not_stall_agent() {
     let all = [
         rpc::CASES,
         http::CASES,
@@ -130,60 +134,60 @@ fn a_few_of_each_hold_nobody_up() {
             named.unwrap_or_else(|| panic!("no case is called {name}"))
         })
         .collect();
-    hold_out("a few of each", OPEN, cases);
+    run_attack_cases("a few of each", OPEN, cases);
 }
 
 #[test]
 #[ignore = "takes minutes together with the others: see CONTRIBUTING.md"]
-fn clients_hold_nobody_up() {
-    hold_out("clients", ENCRYPTED, rpc::CASES);
+fn rpc_attacks_do_not_stall_agent() {
+    run_attack_cases("clients", ENCRYPTED, rpc::CASES);
 }
 
 #[test]
 #[ignore = "takes minutes together with the others: see CONTRIBUTING.md"]
-fn http_clients_hold_nobody_up() {
-    hold_out("clients of HTTP", OPEN, http::CASES);
+fn http_attacks_do_not_stall_agent() {
+    run_attack_cases("clients of HTTP", OPEN, http::CASES);
 }
 
 #[test]
 #[ignore = "takes minutes together with the others: see CONTRIBUTING.md"]
-fn a_hundred_clients_at_once_hold_nobody_up() {
-    hold_out("a hundred clients at once", OPEN, together::CASES);
+fn simultaneous_expensive_requests_do_not_stall_agent() {
+    run_attack_cases("a hundred clients at once", OPEN, together::CASES);
 }
 
 #[test]
 #[ignore = "takes minutes together with the others: see CONTRIBUTING.md"]
-fn dns_clients_hold_nobody_up() {
-    hold_out("clients of DNS", OPEN, dns::CASES);
+fn dns_attacks_do_not_stall_agent() {
+    run_attack_cases("clients of DNS", OPEN, dns::CASES);
 }
 
 #[test]
 #[ignore = "takes minutes together with the others: see CONTRIBUTING.md"]
-fn strangers_hold_nobody_up() {
-    hold_out("strangers at an open gossip port", OPEN, open::CASES);
+fn unencrypted_gossip_attacks_do_not_stall_agent() {
+    run_attack_cases("strangers at an open gossip port", OPEN, open::CASES);
 }
 
 #[test]
-#[ignore = "takes minutes: what fills the queues of a cluster with others' messages"]
-fn floods_of_strangers_hold_nobody_up() {
-    hold_out("floods at an open gossip port", OPEN, open::FLOODS);
-}
-
-#[test]
-#[ignore = "takes minutes together with the others: see CONTRIBUTING.md"]
-fn neither_do_strangers_without_the_key_nor_friends_with_it() {
-    hold_out("at an encrypted gossip port", ENCRYPTED, sealed::CASES);
+#[ignore = "takes minutes: floods the cluster's broadcast queues"]
+fn gossip_floods_do_not_stall_agent() {
+    run_attack_cases("floods at an open gossip port", OPEN, open::FLOODS);
 }
 
 #[test]
 #[ignore = "takes minutes together with the others: see CONTRIBUTING.md"]
-fn members_that_lie_hold_nobody_up() {
-    hold_out("members that lie", ENCRYPTED, members::CASES);
+fn encrypted_gossip_attacks_do_not_stall_agent() {
+    run_attack_cases("at an encrypted gossip port", ENCRYPTED, sealed::CASES);
 }
 
 #[test]
 #[ignore = "takes minutes together with the others: see CONTRIBUTING.md"]
-fn nobody_waits_in_a_cluster_of_16000() {
+fn malicious_members_do_not_stall_agent() {
+    run_attack_cases("members that lie", ENCRYPTED, members::CASES);
+}
+
+#[test]
+#[ignore = "takes minutes together with the others: see CONTRIBUTING.md"]
+fn latency_is_bounded_with_16000_members() {
     let wanted = |load: &&Load| std::env::var(ONLY).map_or(true, |only| load.name.contains(&only));
     let mut loads = LOADS.iter().filter(wanted).peekable();
     if loads.peek().is_none() {
@@ -197,7 +201,7 @@ fn nobody_waits_in_a_cluster_of_16000() {
     let mut wrong = Vec::new();
     for load in loads {
         let mut waits = crowd.wait_during(load);
-        // A delay that the machine causes does not come back.
+        // A delay caused by the machine does not recur.
         for _ in 1..case::TRIES {
             if waits.iter().all(Waits::is_short) {
                 break;
@@ -217,10 +221,10 @@ fn nobody_waits_in_a_cluster_of_16000() {
     assert!(wrong.is_empty(), "too long: {wrong:#?}");
 }
 
-/// Each shot is repeated: the longest wait of several tells more than a single one.
+/// Each attack is repeated, because the worst of several latencies is more informative than a single sample.
 #[test]
 #[ignore = "takes minutes together with the others: see CONTRIBUTING.md"]
-fn no_single_packet_stream_or_request_holds_a_cluster_of_16000_up() {
+fn single_message_cannot_stall_agent_with_16000_members() {
     let wanted = |name: &str| std::env::var(ONLY).map_or(true, |only| name.contains(&only));
     let mut shots = SHOTS.iter().filter(|(name, _)| wanted(name)).peekable();
     if shots.peek().is_none() {
@@ -238,7 +242,7 @@ fn no_single_packet_stream_or_request_holds_a_cluster_of_16000_up() {
     assert!(wrong.is_empty(), "too long: {wrong:#?}");
 }
 
-/// Runs the cases against Serf, with a new agent for each, as an attack may end it.
+/// Runs the cases against Serf, with a new agent for each, because an attack may crash the agent.
 fn compare(title: &str, setting: Setting<'_>, cases: &[Case]) {
     for case in cases.iter().filter(|case| wanted(case)) {
         let stage = Stage::start(Kind::Reference, setting);
@@ -247,25 +251,25 @@ fn compare(title: &str, setting: Setting<'_>, cases: &[Case]) {
 }
 
 #[test]
-#[ignore = "takes minutes, and is for comparing only"]
+#[ignore = "takes minutes and is only for comparison"]
 fn reference_with_clients() {
     compare("clients", ENCRYPTED, rpc::CASES);
 }
 
 #[test]
-#[ignore = "takes minutes, and is for comparing only"]
+#[ignore = "takes minutes and is only for comparison"]
 fn reference_with_strangers() {
     compare("strangers", OPEN, open::CASES);
 }
 
 #[test]
-#[ignore = "takes minutes, and is for comparing only"]
+#[ignore = "takes minutes and is only for comparison"]
 fn reference_with_floods() {
     compare("floods", OPEN, open::FLOODS);
 }
 
 #[test]
-#[ignore = "takes minutes, and is for comparing only"]
+#[ignore = "takes minutes and is only for comparison"]
 fn reference_with_members() {
     compare("sealed", ENCRYPTED, sealed::CASES);
     compare("members", ENCRYPTED, members::CASES);

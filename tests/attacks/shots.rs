@@ -1,4 +1,4 @@
-//! Single packets, streams and requests of at most 64 KiB that take as long as possible, in a cluster of 16,000 members.
+//! Worst-case single packets, streams and requests of at most 64 KiB, for an agent with 16,000 members.
 
 use rmpv::Value;
 
@@ -10,17 +10,17 @@ use crate::wire::{
     push_pull, serf,
 };
 
-/// What is sent, and where.
+/// A message and its transport.
 pub(crate) enum Shot {
     Packet(Vec<u8>),
-    /// To the gossip port.
+    /// A stream to the gossip port.
     Stream(Vec<u8>),
-    /// After the handshake.
+    /// An RPC request, sent after the handshake.
     Rpc(Vec<u8>),
     Http(Vec<u8>),
 }
 
-/// Most bytes of a compressed message when it is unpacked.
+/// Maximum decompressed size of a message, in bytes.
 const UNPACKED_MAX: usize = 64 * 1024 - 1;
 /// A port without a listener.
 const NOWHERE: u16 = 9;
@@ -49,10 +49,10 @@ fn names(count: u64, end: &str) -> Value {
     list((0..count).map(|at| format!("{at}{end}")))
 }
 
-/// The name of a shot, and how it is made.
+/// The name of an attack and the function that builds its message.
 type Named = (&'static str, fn() -> Shot);
 
-/// All shots.
+/// All single-message attacks.
 pub(crate) const SHOTS: &[Named] = &[
     ("a push/pull without nodes", || {
         Shot::Stream(push_pull(&[], b""))

@@ -1,4 +1,4 @@
-//! The attacked agent, its two peers, and the ways to reach them.
+//! The test cluster for attacks: the attacked agent, its two peers, and helpers for sending traffic to it.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream, UdpSocket};
@@ -19,24 +19,24 @@ use crate::common::{PATIENCE, wait_for};
 use crate::wire;
 
 const KEY: &str = "AAAAAAAAAAAAAAAAAAAAAA==";
-/// Number of bytes sent before a check that the agent has read them: the system's buffer for packets.
+/// Number of bytes to send before waiting for the agent to catch up, sized for the UDP receive buffer.
 const BATCH_BYTES: usize = 48 * 1024;
 const BATCH_PACKETS: usize = 64;
-/// The same settings as in the systemd unit: the allocator returns large blocks and keeps few small ones.
+/// The allocator settings of the systemd unit: large blocks are returned to the OS, and few small blocks are cached.
 const ALLOCATOR: &str = "export MALLOC_MMAP_THRESHOLD_=32768 MALLOC_TRIM_THRESHOLD_=131072 \
     GLIBC_TUNABLES=glibc.malloc.mxfast=0:glibc.malloc.tcache_count=0";
-/// How long an attacker waits for the answer to a ping.
+/// How long an attacker waits for the ack to a ping.
 const ANSWER_TIME: Duration = Duration::from_millis(300);
 /// Time limit for a whole conversation.
 const CONVERSATION: Duration = Duration::from_secs(60);
 
-/// A number that is used only once.
+/// Returns a unique number.
 pub(crate) fn fresh() -> u64 {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     NEXT.fetch_add(1, Ordering::Relaxed)
 }
 
-/// The attacked agent `n1`, and its peers: `p1`, Serf, and `p2`, ours.
+/// The attacked agent `n1` and its peers: `p1`, a Serf agent, and `p2`, a serfling agent.
 pub(crate) struct Stage {
     pub(crate) victim: Agent,
     pub(crate) peers: [Agent; 2],
@@ -66,7 +66,7 @@ impl Stage {
             format!("-http-addr=127.0.0.1:{http_port}"),
             format!("-dns-addr=127.0.0.1:{dns_port}"),
         ];
-        // Serf has neither.
+        // Serf has no HTTP or DNS server.
         let servers = servers.iter().filter(|_| kind == Kind::Serfling);
         let victim = {
             let arguments = setting.arguments.iter().copied();
@@ -81,7 +81,7 @@ impl Stage {
             };
             let folder = tempfile::tempdir().unwrap();
             let ports = (free_port(), free_port());
-            Agent::start_among(folder, kind, &arguments, surroundings, ports)
+            Agent::start_in_environment(folder, kind, &arguments, surroundings, ports)
         };
         let join = format!("-join=127.0.0.1:{}", victim.gossip_port);
         let peer = |kind, node: &'static str| {
@@ -108,7 +108,7 @@ impl Stage {
         stage
     }
 
-    /// Copies the agents' logs to this folder.
+    /// Copies the agents' logs to this directory.
     pub(crate) fn keep_logs(&self, folder: &Path) {
         let named = ["n1", "p1", "p2"];
         for (name, agent) in named
@@ -119,7 +119,7 @@ impl Stage {
         }
     }
 
-    /// The port for answers to the attackers' packets.
+    /// The port that receives responses to the attacker's packets.
     pub(crate) fn answers_at(&self) -> u16 {
         self.socket.local_addr().unwrap().port()
     }
@@ -130,7 +130,7 @@ impl Stage {
     }
 
     fn send_raw(&self, packet: &[u8]) {
-        // A packet that is too large for the system is skipped.
+        // A packet that the OS rejects as too large is skipped.
         let _ = self
             .socket
             .send_to(packet, ("127.0.0.1", self.victim.gossip_port));
@@ -141,12 +141,12 @@ impl Stage {
         self.raw_packets(messages.into_iter().map(|message| self.seal(&message)));
     }
 
-    /// Sends packets without wrapping them, like an attacker without the key.
+    /// Sends packets without an envelope, like an attacker who lacks the encryption key.
     pub(crate) fn raw_packets(&self, packets: impl IntoIterator<Item = Vec<u8>>) {
         let (mut bytes, mut count) = (0, 0);
         for packet in packets {
             self.send_raw(&packet);
-            // The system adds about this much for each packet.
+            // The kernel's approximate overhead per packet.
             bytes += packet.len() + 512;
             count += 1;
             if bytes > BATCH_BYTES || count >= BATCH_PACKETS {
@@ -174,7 +174,7 @@ impl Stage {
         }
     }
 
-    /// Sends a DNS question so often, as fast as it is answered.
+    /// Sends a DNS question `count` times, as fast as the agent responds.
     pub(crate) fn questions(&self, question: &[u8], count: usize) {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         socket.set_read_timeout(Some(ANSWER_TIME)).unwrap();
@@ -191,7 +191,7 @@ impl Stage {
         connect(self.dns_port, bytes)
     }
 
-    /// Sends a message on a gossip stream and reads until its end. It ignores errors.
+    /// Sends a message on a gossip stream and reads until the stream closes. Errors are ignored.
     pub(crate) fn stream(&self, message: &[u8]) {
         self.raw_stream(&self.seal_stream(message));
     }
@@ -200,12 +200,12 @@ impl Stage {
         seal_stream(&self.envelope, message)
     }
 
-    /// Sends bytes on a gossip stream without wrapping them.
+    /// Sends bytes on a gossip stream without an envelope.
     pub(crate) fn raw_stream(&self, bytes: &[u8]) {
         say(self.victim.gossip_port, bytes);
     }
 
-    /// Sends RPC requests all at once, reads all answers and disconnects. Returns the number of received bytes.
+    /// Pipelines RPC requests, reads all responses and disconnects. Returns the number of bytes received.
     pub(crate) fn requests(
         &self,
         requests: impl IntoIterator<Item = (&'static str, Value)>,
@@ -218,13 +218,13 @@ impl Stage {
         self.rpc_bytes(&bytes)
     }
 
-    /// Sends these bytes to the RPC port, likewise.
+    /// Like `requests`, but sends raw bytes.
     pub(crate) fn rpc_bytes(&self, bytes: &[u8]) -> usize {
         let stream = TcpStream::connect(("127.0.0.1", self.victim.rpc_port));
         stream.map_or(0, |stream| exchange(stream, bytes))
     }
 
-    /// Sends these bytes as an HTTP client, reads all answers and disconnects.
+    /// Sends these bytes to the HTTP port, reads all responses and disconnects.
     pub(crate) fn http_bytes(&self, bytes: &[u8]) {
         say(self.http_port, bytes);
     }
@@ -234,7 +234,7 @@ impl Stage {
         connect(self.victim.rpc_port, bytes)
     }
 
-    /// The same with an HTTP client.
+    /// Connects an HTTP client that sends these bytes and then does nothing.
     pub(crate) fn connect_http(&self, bytes: &[u8]) -> Option<TcpStream> {
         connect(self.http_port, bytes)
     }
@@ -251,7 +251,7 @@ pub(crate) fn hold_open(
     drop(connections);
 }
 
-/// Opens a stream to a port and says this, as far as it is read.
+/// Connects to a port and sends as much of `bytes` as the peer accepts.
 pub(crate) fn connect(port: u16, bytes: &[u8]) -> Option<TcpStream> {
     let stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
     stream.set_write_timeout(Some(ANSWER_TIME)).unwrap();
@@ -259,7 +259,7 @@ pub(crate) fn connect(port: u16, bytes: &[u8]) -> Option<TcpStream> {
     Some(stream)
 }
 
-/// The wrapping that members of the cluster use.
+/// The envelope that members of the cluster use.
 pub(crate) fn envelope(encrypted: bool) -> Envelope {
     let keyring = encrypted.then(|| {
         let key = decode_base64(KEY).unwrap();
@@ -285,12 +285,12 @@ pub(crate) fn seal(envelope: &Envelope, message: &[u8]) -> Vec<u8> {
     sealed
 }
 
-/// The bytes with which a node begins a stream.
+/// Encodes a stream message from the connecting side.
 pub(crate) fn seal_stream(envelope: &Envelope, message: &[u8]) -> Vec<u8> {
     envelope.seal_stream(StreamEnd::Opener, message, &mut rng())
 }
 
-/// The bytes with which the other node answers.
+/// Encodes a stream message from the accepting side.
 pub(crate) fn seal_answer(envelope: &Envelope, message: &[u8]) -> Vec<u8> {
     envelope.seal_stream(StreamEnd::Accepter, message, &mut rng())
 }
@@ -302,7 +302,7 @@ pub(crate) fn say(port: u16, bytes: &[u8]) {
     }
 }
 
-/// Writes and reads at the same time, until the other end closes or is silent for long.
+/// Writes and reads concurrently, until the peer closes or times out.
 fn exchange(stream: TcpStream, bytes: &[u8]) -> usize {
     let started = Instant::now();
     stream.set_read_timeout(Some(PATIENCE)).unwrap();

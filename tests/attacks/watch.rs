@@ -1,4 +1,4 @@
-//! Measures how long a client waits for its answers, and which part of that is the machine's fault.
+//! Measures a client's response latency, and how much of it is caused by the OS scheduler.
 
 use std::fs;
 use std::sync::Arc;
@@ -12,38 +12,37 @@ use crate::common::raw::map;
 
 /// Time between two requests.
 const PAUSE: Duration = Duration::from_millis(1);
-/// Smallest number of requests.
+/// Minimum number of requests.
 const ASKS_MIN: u32 = 20;
-/// A client without an answer gives up after this time.
+/// Response timeout.
 const GIVES_UP: Duration = Duration::from_secs(20);
 
 /// The observations of a bystander.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Waits {
-    /// The longest wait for an answer, without the time in which the agent or the bystander could have run but the
-    /// machine ran something else.
+    /// The worst response latency, excluding time during which the agent or the bystander was runnable but not scheduled.
     pub(crate) longest: Duration,
-    /// The longest wait by the clock.
+    /// The worst wall-clock latency.
     pub(crate) by_the_clock: Duration,
-    /// Whether it got all answers.
+    /// Whether every request got a response.
     pub(crate) served: bool,
 }
 
 impl Waits {
-    /// Whether all answers came, and none took too long.
+    /// Whether every request got a response within the latency limit.
     pub(crate) fn is_short(&self) -> bool {
         self.served && self.longest <= wait_max()
     }
 }
 
-/// A client with its own connection and thread that sends one request after the other.
+/// A client with its own connection and thread that sends requests in a loop.
 pub(crate) struct Bystander {
     stop: Arc<AtomicBool>,
     asking: JoinHandle<Waits>,
 }
 
 impl Bystander {
-    /// A client of RPC.
+    /// Starts an RPC bystander.
     pub(crate) fn of(agent: &Agent) -> Self {
         let mut client = agent.client();
         Self::asking(agent, move || {
@@ -53,7 +52,7 @@ impl Bystander {
         })
     }
 
-    /// A client that asks in this way, which returns whether it got an answer.
+    /// Starts a bystander that calls `asks`, which makes one request and returns whether it got a response.
     pub(crate) fn asking(agent: &Agent, asks: impl FnMut() -> bool + Send + 'static) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let agent_clock = format!("/proc/{}/schedstat", agent.child.id());
@@ -75,7 +74,7 @@ fn ask(mut asks: impl FnMut() -> bool, agent_clock: &str, stop: &AtomicBool) -> 
         served: true,
         ..Waits::default()
     };
-    // The time in which the agent, and this thread, waited for a processor.
+    // Run queue time of the agent and of this thread.
     let kept_waiting = || times(agent_clock)[1] + times("/proc/thread-self/schedstat")[1];
     let mut count = 0;
     while count < ASKS_MIN || !stop.load(Ordering::Relaxed) {
@@ -96,7 +95,7 @@ fn ask(mut asks: impl FnMut() -> bool, agent_clock: &str, stop: &AtomicBool) -> 
     waits
 }
 
-/// How long a process or thread has run, and how long it waited for a processor, by its `schedstat`.
+/// The CPU time and run queue time of a process or thread, from its `schedstat` file.
 pub(crate) fn times(path: &str) -> [Duration; 2] {
     let text = fs::read_to_string(path).unwrap_or_default();
     let mut nanos = text.split_whitespace().map_while(|text| text.parse().ok());

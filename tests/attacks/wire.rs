@@ -1,4 +1,4 @@
-//! The attackers' messages: memberlist's and Serf's, encoded by hand, valid and invalid.
+//! Hand-encoded memberlist and Serf messages, valid and invalid, for use in attacks.
 
 use rmpv::Value;
 use weezl::BitOrder;
@@ -26,17 +26,17 @@ pub(crate) const QUERY: u8 = 4;
 const RESPONSE: u8 = 5;
 const RELAY: u8 = 9;
 
-/// A message of gossip.
+/// A memberlist message.
 pub(crate) fn message<const N: usize>(kind: u8, fields: [(&str, Value); N]) -> Vec<u8> {
     [&[kind][..], &encode(&map(fields))].concat()
 }
 
-/// A message of Serf.
+/// A Serf message.
 pub(crate) fn serf<const N: usize>(kind: u8, fields: [(&str, Value); N]) -> Vec<u8> {
     [&[USER][..], &message(kind, fields)].concat()
 }
 
-/// A MsgPack list.
+/// A MessagePack array.
 pub(crate) fn list<T: Into<Value>>(items: impl IntoIterator<Item = T>) -> Value {
     Value::Array(items.into_iter().map(Into::into).collect())
 }
@@ -46,7 +46,7 @@ fn here() -> Value {
     Value::Binary(vec![127, 0, 0, 1])
 }
 
-/// The message that a node is suspect, dead or has left.
+/// A suspect or dead message. A dead message from the node itself means that it has left.
 pub(crate) fn accusation(kind: u8, node: &str, from: &str, incarnation: u32) -> Vec<u8> {
     let fields = [
         ("From", from.into()),
@@ -56,7 +56,7 @@ pub(crate) fn accusation(kind: u8, node: &str, from: &str, incarnation: u32) -> 
     message(kind, fields)
 }
 
-/// The message that a node is alive, at a port of the loopback address and with one tag.
+/// An alive message with a loopback address and one tag.
 pub(crate) fn alive(node: &str, port: u16, incarnation: u32, tag: &str) -> Vec<u8> {
     let fields = [
         ("Addr", here()),
@@ -77,7 +77,7 @@ pub(crate) fn ping(seq: u32, node: &str) -> Vec<u8> {
     message(PING, [("Node", node.into()), ("SeqNo", seq.into())])
 }
 
-/// The message that a node wants to leave, or has joined.
+/// A join or leave intent.
 pub(crate) fn intent(kind: u8, node: &str, ltime: u64) -> Vec<u8> {
     serf(kind, [("LTime", ltime.into()), ("Node", node.into())])
 }
@@ -92,7 +92,7 @@ pub(crate) fn event(name: &str, ltime: u64, payload: &[u8]) -> Vec<u8> {
     serf(EVENT, fields)
 }
 
-/// A query with answers to a port of the loopback address.
+/// A query whose responses go to a loopback port.
 pub(crate) struct Query<'a> {
     pub(crate) name: &'a str,
     pub(crate) payload: &'a [u8],
@@ -135,7 +135,7 @@ pub(crate) fn node_filter(node: &str) -> Vec<u8> {
     [&[0][..], &encode(&list([node]))].concat()
 }
 
-/// An answer to a query.
+/// A query response.
 pub(crate) fn response(from: &str, id: u32, ltime: u64, flags: u32, payload: &[u8]) -> Vec<u8> {
     let fields = [
         ("Flags", flags.into()),
@@ -215,7 +215,7 @@ pub(crate) fn past_event(name: &str, payload: &[u8]) -> Value {
     map([("Name", name.into()), ("Payload", payload.into())])
 }
 
-/// A message of Serf as streams carry it: after its length.
+/// Frames a Serf message for a stream, with a length header.
 pub(crate) fn on_stream(message: &[u8]) -> Vec<u8> {
     let message = message.strip_prefix(&[USER]).unwrap_or(message);
     let head = encode(&map([("UserMsgLen", message.len().into())]));

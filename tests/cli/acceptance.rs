@@ -1,14 +1,14 @@
-//! Gives a table of command lines to Serf's program and to ours, and compares which ones they accept.
+//! Runs a table of command lines through Serf and serfling, and compares which ones they accept.
 //!
-//! Intended differences are in separate tables, and in `docs/compatibility.md`.
+//! Intended differences have their own table and are listed in `docs/compatibility.md`.
 
 use crate::common::agent::{Agent, Kind, free_port};
 use crate::common::cli::run;
 use crate::common::wait_for;
 
-/// Command lines for a running agent, with the exit code of both programs.
+/// Command lines to run against an agent, with the exit code expected from both CLIs.
 const COMMANDS: &[(&[&str], i32)] = &[
-    // Unused arguments are ignored, with all flags after them.
+    // Unused arguments are ignored, as are all flags after them.
     (&["members", "x"], 0),
     (&["members", ""], 0),
     (&["members", "-detailed", "x", "-bogus"], 0),
@@ -109,7 +109,7 @@ const COMMANDS: &[(&[&str], i32)] = &[
     (&["member"], 127),
 ];
 
-/// Command lines with different exit codes: Serf's, ours, and the text about it in the documentation.
+/// Command lines whose exit codes differ: Serf's code, serfling's code, and the text that documents the difference.
 const DIFFERENT_COMMANDS: &[(&[&str], i32, i32, &str)] = &[
     (
         &["members", "x", "-format=xml"],
@@ -261,7 +261,7 @@ fn status(kind: Kind, agent: &Agent, line: &[&str]) -> i32 {
 }
 
 #[test]
-fn the_same_command_lines_are_taken() {
+fn accepted_command_lines_match_serf() {
     let documentation = documentation();
     for agent_kind in Kind::BOTH {
         let agent = Agent::start(agent_kind, &["-tag=role=web"]);
@@ -278,7 +278,7 @@ fn the_same_command_lines_are_taken() {
             .map(|(line, expected)| (line, end(line), [*expected; 2]));
         let wrong: Vec<_> = ends.filter(|(_, end, expected)| end != expected).collect();
         assert!(wrong.is_empty(), "with {agent_kind:?}: {wrong:?}");
-        // Serf's agent sometimes reports one more answer, without a sender.
+        // The Serf agent sometimes reports an extra ack with an empty sender.
         if agent_kind == Kind::Serfling {
             assert_eq!(end(&["reachability", "x", "-bogus"]), [0; 2]);
         }
@@ -297,7 +297,7 @@ fn agent_end(kind: Kind, arguments: &[&str], expected: End) -> Result<End, Strin
     let mut end = None;
     wait_for(&format!("{kind:?} with {arguments:?} runs or ends"), || {
         let exit = agent.child.try_wait().expect("a status");
-        // An agent that can't join ends after it has reported that it runs.
+        // An agent whose join fails exits only after it has reported that it is running.
         let runs = expected == Runs && agent.log().contains("==> Serf agent running!");
         end = match exit {
             Some(status) if status.code() == Some(1) => Some(Refuses),
@@ -316,7 +316,7 @@ fn agent_end(kind: Kind, arguments: &[&str], expected: End) -> Result<End, Strin
 }
 
 #[test]
-fn agents_start_with_the_same_arguments() {
+fn accepted_agent_arguments_match_serf() {
     for (arguments, expected) in AGENTS {
         for kind in Kind::BOTH {
             let end = agent_end(kind, arguments, *expected);

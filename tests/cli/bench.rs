@@ -81,7 +81,7 @@ fn every_workload_runs_against_both_agents() {
                 "-idle-streams=2",
             ];
             match workload {
-                // At this rate Serf drops few of them.
+                // At this rate Serf drops few events.
                 Workload::FanOut => arguments.extend(["-subscribers=3", "-rate=200"]),
                 Workload::MembersFiltered => arguments.extend(["-tag=role=w.*", "-name=n."]),
                 Workload::Idle => arguments.extend(["-duration=50ms"]),
@@ -91,7 +91,7 @@ fn every_workload_runs_against_both_agents() {
             arguments.push(&name);
             let report = report(&address(&agent), &arguments);
             assert_eq!(report["workload"], name);
-            // Serf loses answers to queries, which are UDP packets, and drops events for subscribers if some come together.
+            // Serf loses query responses, which are UDP packets, and drops bursts of events for subscribers.
             let loses = matches!(workload, Workload::Query | Workload::FanOut);
             let may_lose = kind == Kind::Reference && loses;
             let lost = count(&report, "lost");
@@ -142,7 +142,7 @@ fn workloads_are_mixed_and_the_log_is_followed() {
                 assert_eq!(count(&report, "answered"), 300, "{report}");
                 assert_eq!(delivered, answered[1] * 2, "{report}");
             }
-            // It loses some answers to queries, and some events.
+            // Serf loses some query responses and some events.
             Kind::Reference => assert!((1..=answered[1] * 2).contains(&delivered), "{report}"),
         }
         assert!(count(&report, "log_lines") > 0, "{report}");
@@ -197,7 +197,7 @@ fn joins_reach_the_given_agent_or_fail() {
     );
 }
 
-/// Counts the events that a client of our own gets beside the run's subscribers.
+/// Under a load at which Serf drops events, deliveries and losses must add up to the number of events due.
 #[test]
 fn losses_are_counted() {
     let agent = Agent::start(Kind::Reference, &[]);
@@ -217,7 +217,7 @@ fn losses_are_counted() {
         lost > 0,
         "the reference loses events under such a load: {report}"
     );
-    // Our agent loses none.
+    // serfling loses none.
     let agent = Agent::start(Kind::Serfling, &["-log-level=err"]);
     let report = self::report(&address(&agent), &arguments);
     assert_eq!(
@@ -238,7 +238,7 @@ fn response_times_count_from_when_a_request_was_due() {
 }
 
 #[test]
-fn unix_sockets_and_keys_work() {
+fn bench_supports_unix_sockets_and_auth_tokens() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = format!("unix:{}/rpc", folder.path().display());
     let config = r#"{"rpc_auth": "secret"}"#;
@@ -278,7 +278,7 @@ fn unix_sockets_and_keys_work() {
 }
 
 #[test]
-fn it_fails_with_a_reason() {
+fn bench_failures_report_a_reason() {
     let nobody = format!("127.0.0.1:{}", free_port());
     let text = failure(&nobody, &["members"]);
     assert!(
@@ -349,7 +349,7 @@ fn impostor(says: &'static [u8]) -> String {
 }
 
 #[test]
-fn answers_are_checked() {
+fn invalid_responses_fail_the_run() {
     for (says, start) in [
         (
             &b"HTTP/1.1 400 Bad Request\r\n\r\n"[..],
@@ -357,7 +357,7 @@ fn answers_are_checked() {
         ),
         (b"\x82\xa5Error\xa2no\xa3Seq\x00", "Error: no"),
         (b"", "Error: client closed: "),
-        // The answer to the handshake, then one without a request.
+        // The handshake response, followed by an unsolicited response.
         (
             b"\x82\xa5Error\xa0\xa3Seq\x00\x82\xa5Error\xa0\xa3Seq\xce\x00\x01\x00\x07",
             "Error: invalid RPC response: a response with Seq 65543",
@@ -365,7 +365,7 @@ fn answers_are_checked() {
     ] {
         let text = failure(&impostor(says), &["-clients=1", "members"]);
         assert!(text.starts_with(start), "{text}");
-        // An unknown error of the agent gets no hint.
+        // An unrecognized agent error gets no hint.
         assert!(
             text.contains("\nHint: ") || text.ends_with(": no\n"),
             "{text}"
@@ -374,7 +374,7 @@ fn answers_are_checked() {
 }
 
 #[test]
-fn the_report_reads_well() {
+fn text_report_has_expected_lines() {
     let agent = Agent::start(Kind::Serfling, &[]);
     let output = bench(
         &address(&agent),
@@ -462,12 +462,12 @@ fn long_run(agent: &Agent, workload: &str) -> std::process::Child {
 }
 
 #[test]
-fn a_run_that_is_ended_reports_and_deletes_its_tag() {
+fn interrupted_run_reports_and_deletes_its_tag() {
     let agent = Agent::start(Kind::Serfling, &[]);
     let tags = || agent.connect().members().unwrap()[0].tags.clone();
     let run = long_run(&agent, "tags");
     wait_for("the tag is set", || !tags().is_empty());
-    // `timeout` sends it to the command and to its group.
+    // `timeout` signals both the command and its process group.
     for _ in 0..2 {
         signal(run.id(), Signal::TERM);
     }
@@ -498,7 +498,7 @@ fn an_agent_that_dies_midway_leaves_a_report() {
 }
 
 #[test]
-fn a_limit_of_the_agent_is_named() {
+fn agent_client_limit_is_reported() {
     let agent = Agent::start(Kind::Serfling, &["-rpc-max-clients=3"]);
     let text = failure(&address(&agent), &["-clients=8"]);
     assert!(

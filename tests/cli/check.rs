@@ -1,4 +1,5 @@
-//! Compares the result of `agent -check` with that of a start with the same arguments, in separate network namespaces.
+//! Checks that `agent -check` agrees with a real start that has the same arguments. The tests run in separate network
+//! namespaces.
 
 use crate::common::agent::Kind;
 use crate::common::namespace::{AgentInside, Namespace};
@@ -10,14 +11,14 @@ const UNPRIVILEGED: &[&str] = &[
     "--inh-caps=-net_bind_service",
 ];
 
-/// Runs an agent that may only read and write what its user may.
+/// Runs an agent without root's ability to bypass file permissions.
 const ORDINARY: &[&str] = &[
     "setpriv",
     "--bounding-set=-dac_override,-dac_read_search",
     "--inh-caps=-dac_override,-dac_read_search",
 ];
 
-/// Runs an agent that may open few files.
+/// Runs an agent with a low file descriptor limit.
 const LIMITED: &[&str] = &["prlimit", "--nofile=24"];
 
 /// Whether `-check` succeeds, and its output.
@@ -32,7 +33,7 @@ fn check(namespace: &Namespace, by: &[&str], flags: &[&str]) -> (bool, String) {
     (valid, said)
 }
 
-/// A folder with all kinds of files. In flags, `DIR` stands for its path.
+/// A directory with assorted valid and invalid files. In flags, `DIR` stands for its path.
 fn files() -> tempfile::TempDir {
     let folder = tempfile::tempdir().unwrap();
     let write = |name: &str, text: &str| std::fs::write(folder.path().join(name), text).unwrap();
@@ -58,7 +59,7 @@ fn files() -> tempfile::TempDir {
     for name in ["folder", "locked_folder", "conf"] {
         std::fs::create_dir(folder.path().join(name)).unwrap();
     }
-    // Files that the agent writes may lie beside its configuration, under any name.
+    // Files that the agent writes may be located next to its configuration, under any name.
     std::fs::create_dir(folder.path().join("own")).unwrap();
     let own = folder.path().join("own").display().to_string();
     write(
@@ -68,7 +69,7 @@ fn files() -> tempfile::TempDir {
     write("own/snapshot.json", "alive: a 10.0.0.1:7946\n");
     write("own/tags.json", r#"{"dc": "east"}"#);
     std::os::unix::fs::symlink(".", folder.path().join("here")).unwrap();
-    // With two names, it can only be written in place.
+    // A hard-linked file can only be written in place.
     write("locked_twin", "");
     std::fs::hard_link(
         folder.path().join("locked_twin"),
@@ -96,7 +97,7 @@ fn files() -> tempfile::TempDir {
     folder
 }
 
-/// The cases: a wrapper for the agent, its flags, and a part of the error; empty if the agent starts.
+/// Each case has a wrapper command, the agent's flags, and part of the expected error, which is empty if the agent starts.
 const SET_UPS: &[(&[&str], &str, &str)] = &[
     (&[], "-bind=127.0.0.1", ""),
     (
@@ -242,7 +243,7 @@ const SET_UPS: &[(&[&str], &str, &str)] = &[
         "-bind=127.0.0.1 -config-file=DIR/locked.json -snapshot=DIR/locked.json",
         "locked.json is a configuration file",
     ),
-    // Rights.
+    // Permissions.
     (
         ORDINARY,
         "-bind=127.0.0.1 -config-file=DIR/locked.json",
@@ -295,7 +296,7 @@ const SET_UPS: &[(&[&str], &str, &str)] = &[
         "",
     ),
     (&[], "-bind=127.0.0.1 -join=other/127.0.0.1:8000", ""),
-    // The name of both loopback addresses.
+    // `localhost` resolves to both loopback addresses.
     (&[], "-bind=[::1]:7946 -join=localhost", ""),
     (
         &[],
@@ -427,7 +428,7 @@ const DISCOVERY: &[(&[&str], &str, &str)] = &[(
 )];
 
 #[test]
-fn a_check_and_a_start_agree() {
+fn check_agrees_with_startup() {
     let namespace = Namespace::new();
     namespace.add_interface("v0");
     namespace.ip("address add 10.5.5.5/24 dev v0");
@@ -465,9 +466,9 @@ fn a_check_and_a_start_agree() {
     }
 }
 
-/// There may be keys in a file whose name ends in another way.
+/// A file with another extension may contain secrets, so ignoring it silently would be dangerous.
 #[test]
-fn a_file_in_the_folder_that_is_not_read_is_named() {
+fn ignored_file_in_config_dir_is_reported() {
     let (namespace, folder) = (Namespace::new(), files());
     let path = folder.path().join("conf");
     let write = |name: &str, text: &str| std::fs::write(path.join(name), text).unwrap();
@@ -501,7 +502,8 @@ fn a_file_in_the_folder_that_is_not_read_is_named() {
     assert!(agent.log().contains("Encrypted: true"));
 }
 
-/// A script that makes files in a folder, and a part of the only warning of a check; empty if there is none. `key FILE` writes a key.
+/// Each case has a script that populates the configuration directory, and part of the one expected warning, or an empty string
+/// for none. `key FILE` writes an encryption key.
 const FOLDERS: &[(&str, &str)] = &[
     ("key .secrets", "/.secrets is ignored"),
     ("key .gitkey", "/.gitkey is ignored"),
@@ -527,7 +529,7 @@ const FOLDERS: &[(&str, &str)] = &[
         "mkdir empty .git; touch .keep .git/config; key .a.json.swp",
         "",
     ),
-    // As Kubernetes mounts a secret.
+    // The layout that Kubernetes uses for a mounted secret.
     (
         "mkdir ..1; key ..1/k.json; ln -s ..1 ..data; ln -s ..data/k.json .",
         "",
@@ -542,7 +544,7 @@ const FOLDERS: &[(&str, &str)] = &[
         "key k.json; sed s/AAEC/BBBB/ k.json >k.old.json",
         "k.old.json: encrypt_key overrides a different value",
     ),
-    // The keyring that an earlier start has left.
+    // A keyring left by an earlier run.
     (
         "snapshot; ring AAAA",
         "gossip is not encrypted: the keys in",
@@ -554,7 +556,7 @@ const FOLDERS: &[(&str, &str)] = &[
     ),
 ];
 
-/// The functions for these scripts.
+/// Shell functions for the scripts above.
 const WRITERS: &str = r#"
 umask 077
 key() { echo '{"encrypt_key": "AAECAwQFBgcICQoLDA0ODw=="}' >$1; }
@@ -564,7 +566,7 @@ ring() { echo "{\"begun_with\": \"\", \"keys\": [\"$1AwQFBgcICQoLDA0ODw==\"]}" >
 "#;
 
 #[test]
-fn no_key_is_left_out_without_a_word() {
+fn ignored_encryption_key_always_causes_a_warning() {
     let namespace = Namespace::new();
     for (script, expected) in FOLDERS {
         let folder = tempfile::tempdir().unwrap();
@@ -583,9 +585,9 @@ fn no_key_is_left_out_without_a_word() {
 }
 
 #[test]
-fn a_machine_without_a_private_address_is_told_what_to_set() {
+fn check_reports_missing_private_address() {
     let namespace = Namespace::new();
-    // Its network may come later.
+    // The network may come up later.
     let (valid, said) = check(&namespace, &[], &[]);
     assert!(valid, "{said}");
     namespace.add_interface("v0");
@@ -597,7 +599,7 @@ fn a_machine_without_a_private_address_is_told_what_to_set() {
 }
 
 #[test]
-fn a_check_lists_everything_and_says_what_may_change() {
+fn check_lists_all_errors_and_marks_host_dependent_ones() {
     let namespace = Namespace::new();
     let folder = files();
     let path = |name: &str| folder.path().join(name).display().to_string();
@@ -637,7 +639,7 @@ fn a_check_lists_everything_and_says_what_may_change() {
         assert!(line.starts_with("==> "), "{line}");
         assert_eq!(lines.next() == Some(MAY_CHANGE), may_change, "{line}");
     }
-    // A syslog that is missing is no more than a warning, as a start works without it.
+    // An unwritable tags file is only a warning, because the agent can start without it.
     let (valid, said) = check(
         &namespace,
         &[],
@@ -650,7 +652,7 @@ fn a_check_lists_everything_and_says_what_may_change() {
 }
 
 #[test]
-fn a_check_gives_the_warnings_of_a_start() {
+fn check_prints_startup_warnings() {
     let namespace = Namespace::new();
     let flags = ["-bind=127.0.0.1", "-rpc-addr=0.0.0.0"];
     let (valid, said) = check(&namespace, &[], &flags);
@@ -659,7 +661,7 @@ fn a_check_gives_the_warnings_of_a_start() {
     let warning = "RPC is listening on 0.0.0.0:7373 without an auth token";
     assert!(said.contains(&format!("warning: {warning}")), "{said}");
     agent.wait_log(warning);
-    // An agent that gives up has started before.
+    // An agent that runs out of join retries has already started, so this is only a warning.
     let flags = [
         "-bind=127.0.0.1:8000",
         "-rpc-addr=off",
@@ -730,7 +732,7 @@ fn check_accepts_handlers_that_use_shell_syntax() {
 }
 
 #[test]
-fn a_wrong_value_is_one_mistake() {
+fn invalid_value_causes_exactly_one_error() {
     let (namespace, folder) = (Namespace::new(), tempfile::tempdir().unwrap());
     let snapshot = format!("-snapshot={}/snapshot", folder.path().display());
     for wrong in ["-protocol=9", "-encrypt=KEY"] {
@@ -740,7 +742,7 @@ fn a_wrong_value_is_one_mistake() {
 }
 
 #[test]
-fn a_configuration_can_be_checked_while_an_agent_runs_with_it() {
+fn check_succeeds_while_agent_is_running() {
     let namespace = Namespace::new();
     for kind in Kind::BOTH {
         let flags = ["-bind=127.0.0.1:7946", "-rpc-addr=127.0.0.1:7373"];
@@ -753,7 +755,7 @@ fn a_configuration_can_be_checked_while_an_agent_runs_with_it() {
             2,
             "{said}"
         );
-        // Another agent needs other ports.
+        // A different agent needs different ports.
         let (valid, said) = check(&namespace, &[], &["-node=second", "-bind=127.0.0.1:7947"]);
         assert!(!valid && said.contains("127.0.0.1:7373: address already in use"));
         // Other errors are still reported.

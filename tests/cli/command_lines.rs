@@ -1,4 +1,4 @@
-//! Which command lines are accepted, which are refused, and the texts of the errors.
+//! Command line parsing: accepted and rejected arguments, and the resulting error messages.
 
 use std::io::{Read, Write};
 use std::os::unix::fs::symlink;
@@ -21,8 +21,8 @@ fn complaint(port: u16, arguments: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn a_wrong_argument_is_named_in_the_last_line_and_nothing_is_asked() {
-    // Nobody listens on this port, so a command that connected would report another error.
+fn invalid_argument_is_reported_before_connecting() {
+    // Nothing listens on port 1, so a command that tried to connect would report a different error.
     for (line, last) in [
         (
             &["members", "-nam=x"][..],
@@ -123,7 +123,7 @@ fn a_wrong_argument_is_named_in_the_last_line_and_nothing_is_asked() {
 }
 
 #[test]
-fn a_value_after_a_switch_is_not_taken_for_anything_else() {
+fn separate_value_after_boolean_flag_is_rejected() {
     let agent = Agent::start(Kind::Serfling, &["-log-level=debug"]);
     for line in [
         &["event", "-coalesce", "false", "deploy"][..],
@@ -154,7 +154,7 @@ fn a_value_after_a_switch_is_not_taken_for_anything_else() {
 }
 
 #[test]
-fn help_shows_what_works_and_an_example() {
+fn help_lists_all_flags_and_an_example() {
     let page = |arguments: &[&str]| {
         let (text, status) = outcome(&run(Kind::Serfling, 1, arguments));
         assert_eq!(status, Some(0), "{arguments:?}");
@@ -201,7 +201,7 @@ fn help_shows_what_works_and_an_example() {
     assert!(page(&["help", "event"]).contains("\n  -coalesce=false "));
 }
 
-/// Both output streams of a program together.
+/// A command's standard output followed by its standard error.
 fn said(output: &Output) -> String {
     [&output.stdout[..], &output.stderr]
         .iter()
@@ -210,7 +210,7 @@ fn said(output: &Output) -> String {
 }
 
 #[test]
-fn an_agent_names_the_arguments_that_it_ignores() {
+fn agent_warns_about_ignored_arguments() {
     let warning = "`agent` takes no arguments; ignored \"\" \"-node=other\" \"/dev/null\"; flags must come before arguments";
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name);
@@ -239,7 +239,7 @@ fn an_agent_names_the_arguments_that_it_ignores() {
 }
 
 #[test]
-fn a_flag_behind_an_argument_is_warned_of() {
+fn flag_after_argument_causes_a_warning() {
     let agent = Agent::start(Kind::Serfling, &[]);
     let output = run(
         Kind::Serfling,
@@ -252,7 +252,7 @@ fn a_flag_behind_an_argument_is_warned_of() {
 }
 
 #[test]
-fn what_cannot_be_meant_is_refused_or_said() {
+fn likely_mistakes_are_rejected_or_warned_about() {
     let agent = Agent::start(Kind::Serfling, &[]);
     for (line, last) in [
         (
@@ -276,7 +276,7 @@ fn what_cannot_be_meant_is_refused_or_said() {
         let said = complaint(agent.rpc_port, line);
         assert_eq!(said.last().map(String::as_str), Some(last), "{line:?}");
     }
-    // These print and return what Serf does, and say more on standard error.
+    // Standard output and exit code match Serf's, with an extra warning on standard error.
     for (line, printed, part) in [
         (&["force-leave", "nope"][..], "", "no member named \"nope\""),
         (
@@ -300,7 +300,7 @@ fn what_cannot_be_meant_is_refused_or_said() {
             "{said}"
         );
     }
-    // Here nothing happened that was asked for.
+    // These fail because the requested action did not happen.
     let other = Agent::join(Kind::Serfling, &agent, "n2");
     for (line, text) in [
         (
@@ -328,7 +328,7 @@ fn what_cannot_be_meant_is_refused_or_said() {
 }
 
 #[test]
-fn called_serf_it_speaks_of_itself_as_serf() {
+fn binary_invoked_as_serf_uses_that_name() {
     let folder = tempfile::tempdir().unwrap();
     let link = folder.path().join("serf");
     symlink(Kind::Serfling.program(), &link).unwrap();
@@ -349,7 +349,7 @@ fn called_serf_it_speaks_of_itself_as_serf() {
     for arguments in [&["version"][..], &["-v"], &["--version"]] {
         assert_eq!(serf(arguments), (version.clone(), Some(0)));
     }
-    // The first line begins with the text that scripts look for, and the others equal Serf's.
+    // The first line starts with the text that scripts look for, and the protocol line matches Serf's.
     let (theirs, _) = outcome(&run(Kind::Reference, 1, &["version"]));
     assert_eq!(theirs.lines().skip(1).collect::<Vec<_>>(), [protocol]);
     let (own, _) = outcome(&run(Kind::Serfling, 1, &["version"]));
@@ -377,7 +377,7 @@ fn called_serf_it_speaks_of_itself_as_serf() {
 }
 
 #[test]
-fn the_taken_half_of_a_gossip_port_is_named() {
+fn gossip_port_conflict_reports_udp_or_tcp() {
     let port = free_port();
     let address = format!("127.0.0.1:{port}");
     let start = || {
@@ -399,7 +399,7 @@ fn the_taken_half_of_a_gossip_port_is_named() {
 }
 
 #[test]
-fn who_speaks_http_to_another_port_is_told_where_it_is() {
+fn http_request_to_wrong_port_gets_a_hint() {
     let agent = Agent::start(Kind::Serfling, &[]);
     for port in [agent.rpc_port, agent.gossip_port] {
         let mut stream = std::net::TcpStream::connect(("127.0.0.1", port)).unwrap();
@@ -464,7 +464,7 @@ fn banner_shows_the_version_after_the_lines_that_serf_prints() {
 }
 
 #[test]
-fn a_client_of_either_kind_that_speaks_rpc_to_another_port_is_told_where_it_is() {
+fn rpc_client_on_wrong_port_gets_a_hint() {
     let ports = [free_port(), free_port(), free_port()];
     let [http, dns, metrics] = ports;
     let addresses = [

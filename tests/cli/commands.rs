@@ -1,4 +1,4 @@
-//! Compares command lines with Serf's: its CLI and ours, against agents of both kinds.
+//! Compares the output of Serf's and serfling's CLIs, each against both agents.
 
 use std::process::{Command, Output, Stdio};
 use std::sync::Mutex;
@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use crate::common::agent::{Agent, Kind};
 use crate::common::cli::{outcome, run};
 use crate::common::terminal::Terminal;
-use crate::common::{folder_in_memory, wait_for};
+use crate::common::{tempdir_in_memory, wait_for};
 
 /// Sorts lines and their columns, where Serf has no fixed order.
 fn sorted(text: &str) -> String {
@@ -92,11 +92,11 @@ const BAD: &[&[&str]] = &[
     &["force-leave", "a", "b"],
 ];
 
-/// Number of attempts to get an output without Serf's error.
+/// Number of attempts to get output that is unaffected by Serf's races.
 const TRIES_MAX: usize = 5;
 
-/// At a query's deadline Serf's agent may report acks and answers without a sender.
-fn has_reply_from_nobody(output: &Output) -> bool {
+/// At a query's deadline, the Serf agent may report acks and responses with an empty sender.
+fn has_reply_without_sender(output: &Output) -> bool {
     let text = String::from_utf8_lossy(&output.stdout);
     let slips = [
         "Ack from ''",
@@ -107,7 +107,8 @@ fn has_reply_from_nobody(output: &Output) -> bool {
     slips.iter().any(|slip| text.contains(slip))
 }
 
-/// Runs a command line with both programs at once. Serf's agent loses some answers to queries, so what differs there is asked again.
+/// Runs a command line with both CLIs concurrently. The Serf agent loses some query responses, so a query whose outputs differ
+/// is retried.
 fn run_both(agent: &Agent, line: &[&str]) -> [Output; 2] {
     let run = |program| run(program, agent.rpc_port, line);
     let run_once = || {
@@ -119,7 +120,7 @@ fn run_both(agent: &Agent, line: &[&str]) -> [Output; 2] {
     let mut outputs = run_once();
     for _ in 1..TRIES_MAX {
         let said = outputs.each_ref().map(|it| sorted(&outcome(it).0));
-        let slips = said[0] != said[1] || outputs.iter().any(has_reply_from_nobody);
+        let slips = said[0] != said[1] || outputs.iter().any(has_reply_without_sender);
         if agent.kind == Kind::Serfling || line.first() != Some(&"query") || !slips {
             break;
         }
@@ -128,7 +129,7 @@ fn run_both(agent: &Agent, line: &[&str]) -> [Output; 2] {
     outputs
 }
 
-/// Checks that both programs print the same, in any order.
+/// Checks that both CLIs print the same output, ignoring order.
 fn compare(agent: &Agent, line: &[&str]) {
     let [reference, ours] = run_both(agent, line);
     let ((theirs, their_status), (mine, my_status)) = (outcome(&reference), outcome(&ours));
@@ -140,12 +141,12 @@ fn compare(agent: &Agent, line: &[&str]) {
 }
 
 #[test]
-fn good_command_lines_print_the_same_with_every_agent() {
+fn valid_command_output_matches_serf() {
     for agent_kind in Kind::BOTH {
         let agent = Agent::start(agent_kind, &["-tag", "role=web", "-tag", "dc=east"]);
         std::thread::scope(|scope| {
             for line in GOOD {
-                // Each query lasts for its whole time.
+                // Run queries concurrently, because each stays open until its timeout.
                 if line[0] == "query" {
                     scope.spawn(|| compare(&agent, line));
                 } else {
@@ -153,7 +154,7 @@ fn good_command_lines_print_the_same_with_every_agent() {
                 }
             }
         });
-        // Our `info` has additional sections. Those of Serf must be the same.
+        // Both CLIs must print the same `info` sections and fields for a given agent.
         let (theirs, _) = outcome(&run(Kind::Reference, agent.rpc_port, &["info"]));
         let (mine, _) = outcome(&run(Kind::Serfling, agent.rpc_port, &["info"]));
         let keys = |text: &str| {
@@ -181,14 +182,14 @@ fn good_command_lines_print_the_same_with_every_agent() {
         ));
         assert_eq!(
             json, "{\n  \"members\": []\n}\n",
-            "nobody is an empty list, not null"
+            "no members must be an empty list, not null"
         );
     }
 }
 
 /// Text that has no effect on a terminal is printed exactly as by Serf.
 #[test]
-fn harmless_text_is_printed_as_it_is() {
+fn harmless_text_is_printed_verbatim() {
     let handler = "-event-handler=query:text=printf '\\tcafé\\n  日本 |\\n\\n'";
     let words = "naïve \u{5e9}\u{5dc}\u{5d5}\u{5dd} \\n <a&b>";
     for agent_kind in Kind::BOTH {
@@ -219,7 +220,7 @@ fn harmless_text_is_printed_as_it_is() {
 }
 
 #[test]
-fn bad_command_lines_end_with_the_same_status_and_say_why() {
+fn invalid_command_exit_code_and_error_match_serf() {
     let agent = Agent::start(Kind::Serfling, &[]);
     for line in BAD {
         let reference = run(Kind::Reference, agent.rpc_port, line);
@@ -227,7 +228,7 @@ fn bad_command_lines_end_with_the_same_status_and_say_why() {
         assert_eq!(ours.status.code(), reference.status.code(), "{line:?}");
         let said = String::from_utf8_lossy(&ours.stderr).into_owned();
         assert!(!said.is_empty(), "{line:?} says why on standard error");
-        // The first line of Serf's error, unless it is its help or the system's text.
+        // The error must contain the first line of Serf's error, unless that is usage, flag parsing or OS text.
         let theirs = [reference.stdout, reference.stderr].concat();
         let theirs = String::from_utf8_lossy(&theirs).into_owned();
         let first = theirs
@@ -266,7 +267,7 @@ fn bad_command_lines_end_with_the_same_status_and_say_why() {
 }
 
 #[test]
-fn keys_with_encryption() {
+fn keys_output_matches_serf() {
     let old = "AAAAAAAAAAAAAAAAAAAAAA==";
     let new = "AQEBAQEBAQEBAQEBAQEBAQ==";
     let agents = Kind::BOTH.map(|kind| Agent::start(kind, &["-encrypt", old]));
@@ -290,7 +291,7 @@ fn keys_with_encryption() {
                 let all = [output.stdout, output.stderr].concat();
                 let all = String::from_utf8_lossy(&all).into_owned();
                 let said = all.split("\nHint: ").next().unwrap_or_default();
-                // Ours says more about keys.
+                // serfling prints extra information about keys.
                 let said = said.replace("  in use", "");
                 let said = said.lines().filter(|line| !line.starts_with("Warning: "));
                 let said = said.collect::<Vec<_>>().join("\n");
@@ -305,10 +306,9 @@ fn wait_for_three(agent: &Agent) {
     assert!(run(Kind::Serfling, agent.rpc_port, &line).status.success());
 }
 
-/// Who asks hears why a node does not answer: from nodes of ours, through the agent of ours. Serf takes no notice
-/// of either.
+/// A serfling node's reason for not responding reaches the client through a serfling agent. Serf's agent and CLI are unaffected.
 #[test]
-fn an_answer_that_does_not_come_is_explained() {
+fn missing_query_response_is_explained() {
     let big = "-event-handler=query:big=head -c 3000 /dev/zero | tr '\\0' x";
     let bad = "-event-handler=query:bad=exit 3";
     let ours = Agent::start(Kind::Serfling, &["-event-handler=query=echo hi"]);
@@ -316,8 +316,8 @@ fn an_answer_that_does_not_come_is_explained() {
     let theirs = Agent::join_with(Kind::Reference, &ours, "n3", &[big]);
     for (asked, told) in [(&ours, true), (&other, true), (&theirs, false)] {
         wait_for_three(asked);
-        // All at once, as each lasts for its whole time. But Serf's agent gets them one at a time: of queries that came
-        // together, it has reported no answers to one.
+        // Run the queries concurrently, because each stays open until its timeout. The Serf agent gets them one at a time,
+        // because it has been seen to drop all responses to one of several concurrent queries.
         let turn = Mutex::new(());
         let wait_for_turn = || (!told).then(|| turn.lock().unwrap());
         let (outputs, said_on_terminal) = std::thread::scope(|scope| {
@@ -345,7 +345,7 @@ fn an_answer_that_does_not_come_is_explained() {
         let (printed, status) = outcome(&output);
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
         assert_eq!(status, Some(0));
-        // At the deadline Serf may report acks from nobody.
+        // At the deadline, Serf may report acks with an empty sender.
         let total = "Total Acks: 3\nTotal Responses: 1\n";
         assert!(!told || printed.contains(total), "{printed}");
         assert!(printed.contains("Response from 'n1': hi"), "{printed}");
@@ -358,7 +358,7 @@ fn an_answer_that_does_not_come_is_explained() {
         assert!(last.contains(silent), "{last}");
         let why = "No response from 'n2': exit status 3\n";
         assert_eq!(String::from_utf8_lossy(&bad.stderr).contains(why), told);
-        // Serf's command line gets nothing new from any agent.
+        // Serf's CLI receives no extensions from any agent.
         let (printed, _) = outcome(&theirs);
         assert!(!told || printed.contains(total), "{printed}");
         assert!(printed.contains("Response from 'n1': hi"), "{printed}");
@@ -367,14 +367,14 @@ fn an_answer_that_does_not_come_is_explained() {
 }
 
 #[test]
-fn keys_are_rotated_in_a_cluster_of_both_kinds() {
+fn keys_rotate_works_in_mixed_cluster() {
     let old = "AAAAAAAAAAAAAAAAAAAAAA==";
-    let folder = folder_in_memory();
+    let folder = tempdir_in_memory();
     let ring = folder.path().join("ring");
     std::fs::write(&ring, format!("[\"{old}\"]")).unwrap();
     let ours = Agent::start(
         Kind::Serfling,
-        // With these times the members may take 8 s for an answer.
+        // This profile gives members 8 s to respond.
         &["-profile=wan", &format!("-keyring-file={}", ring.display())],
     );
     let encrypt = ["-encrypt", old];
@@ -414,7 +414,7 @@ fn keys_are_rotated_in_a_cluster_of_both_kinds() {
         "{listed}"
     );
 
-    // A member that does not follow stops it, and everybody can still talk.
+    // An unresponsive member aborts the rotation, and the cluster stays connected.
     theirs.signal(rustix::process::Signal::STOP);
     let ((_, status), said) = keys("-rotate");
     theirs.signal(rustix::process::Signal::CONT);
@@ -431,10 +431,10 @@ fn keys_are_rotated_in_a_cluster_of_both_kinds() {
     assert!(listed.contains(new), "{listed}");
 }
 
-/// As after the README's commands: `encrypt_key` stays in the configuration.
+/// After following the README, the original `encrypt_key` is still in the configuration.
 #[test]
-fn a_node_that_restarts_after_a_rotation_is_in_its_cluster() {
-    let folder = folder_in_memory();
+fn node_restarted_after_rotation_rejoins() {
+    let folder = tempdir_in_memory();
     let key = "-encrypt=AAAAAAAAAAAAAAAAAAAAAA==";
     let snapshot = |name: &str| format!("-snapshot={}", folder.path().join(name).display());
     let first = Agent::start(Kind::Serfling, &[key, &snapshot("n1")]);
@@ -456,7 +456,7 @@ fn a_node_that_restarts_after_a_rotation_is_in_its_cluster() {
     let again = Agent::join_with(Kind::Serfling, &first, "n2", &flags);
     assert!(alive("2"), "{}", again.log());
 
-    // Its configuration gets the new key, which is an old one by the next start.
+    // Update the configuration to the new key, which is outdated again by the next start.
     let new = said
         .lines()
         .find_map(|line| line.strip_prefix("==> The new key is "));
@@ -477,7 +477,7 @@ fn a_node_that_restarts_after_a_rotation_is_in_its_cluster() {
     );
 }
 
-/// Has an agent leave and end, and waits until another one has noticed.
+/// Makes an agent leave and exit, and waits until `other` has noticed.
 fn stop(mut agent: Agent, other: &Agent) {
     agent.signal(rustix::process::Signal::INT);
     agent.child.wait().unwrap();
@@ -491,7 +491,7 @@ fn wait_for_status(agent: &Agent, status: &str) {
 }
 
 #[test]
-fn waiting_for_members_says_if_the_filters_are_the_cause() {
+fn members_wait_timeout_mentions_filters_if_relevant() {
     let agent = Agent::start(Kind::Serfling, &[]);
     for (count, advice) in [
         ("-wait=1", "do not match the filters"),
@@ -551,8 +551,8 @@ fn leave_with_either_command_line() {
                 {
                     break;
                 }
-                // Serf's agent may close the connection before its answer is out (hashicorp/serf issue 400),
-                // and its command line may see the end of the connection first if it gets both late.
+                // The Serf agent may close the connection before sending its response (hashicorp/serf issue 400), and Serf's CLI
+                // may notice the close first if it receives both late.
                 println!("the answer of {kind:?} to {cli:?} was lost: once more");
                 left = leave(cli, kind);
             }
@@ -562,10 +562,10 @@ fn leave_with_either_command_line() {
     }
 }
 
-/// Has an agent leave. Returns the outcome of the command, once the agent has exited with 0.
+/// Makes an agent leave and asserts that it exits with 0. Returns the command's output and exit code.
 fn leave(cli: Kind, kind: Kind) -> (String, Option<i32>) {
     let mut agent = Agent::start(kind, &[]);
-    // Serf's command line ignores the rest, ours refuses it.
+    // Serf's CLI ignores stray arguments, whereas serfling rejects them.
     let stray = if cli == Kind::Reference {
         &["x", "-y"][..]
     } else {
@@ -601,7 +601,7 @@ fn monitor_shows_log_and_events_until_interrupted() {
                 agent.rpc_port,
                 &["event", "-coalesce=false", "deploy", "hi"],
             );
-            // Serf shows an event line by line.
+            // Serf prints an event line by line.
             let parts = [
                 "Event Info:",
                 "Name: \"deploy\"",
@@ -625,7 +625,7 @@ fn monitor_shows_log_and_events_until_interrupted() {
 }
 
 #[test]
-fn monitor_tells_that_the_agent_is_gone() {
+fn monitor_reports_agent_exit() {
     let mut agent = Agent::start(Kind::Serfling, &[]);
     let monitor = Command::new(Kind::Serfling.program())
         .args([
@@ -646,7 +646,7 @@ fn monitor_tells_that_the_agent_is_gone() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn a_full_disk_is_a_failure() {
+fn output_to_full_disk_fails_the_command() {
     let agent = Agent::start(Kind::Serfling, &[]);
     for line in [
         "keygen",
@@ -668,7 +668,7 @@ fn a_full_disk_is_a_failure() {
 }
 
 #[test]
-fn a_reader_that_goes_is_no_reason_to_complain() {
+fn broken_pipe_prints_no_error() {
     let agent = Agent::start(Kind::Serfling, &[]);
     let line = format!(
         "{} info -rpc-addr=127.0.0.1:{} | true",

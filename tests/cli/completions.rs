@@ -1,4 +1,4 @@
-//! Completions, tried in the shells, and the manual pages, as `completions -install` writes them.
+//! Tests the shell completions, in real shells, and the man pages that `completions -install` writes.
 
 use std::fmt::Debug;
 use std::panic::AssertUnwindSafe;
@@ -9,7 +9,7 @@ use crate::common::agent::{Agent, Kind};
 use crate::common::cli::run;
 use crate::common::{needs, wait_for};
 
-/// Tries a completion until it is the expected one: it leaves out what the agent does not tell within half a second.
+/// Retries a completion until it matches, because completion omits data that the agent does not return within half a second.
 fn check<T: PartialEq + Debug>(line: &str, expected: &T, complete: impl Fn() -> T) {
     let mut last = None;
     let found = std::panic::catch_unwind(AssertUnwindSafe(|| {
@@ -18,7 +18,7 @@ fn check<T: PartialEq + Debug>(line: &str, expected: &T, complete: impl Fn() -> 
     assert!(found.is_ok(), "{line}: {last:?} instead of {expected:?}");
 }
 
-/// Installs everything into a new folder.
+/// Installs everything into a new directory.
 fn installed() -> tempfile::TempDir {
     let folder = tempfile::tempdir().unwrap();
     let option = format!("-install={}", folder.path().display());
@@ -27,7 +27,7 @@ fn installed() -> tempfile::TempDir {
     folder
 }
 
-/// Runs a script that must succeed silently, with the program in its path, and returns its output.
+/// Runs a script with serfling in its `PATH` and returns its output. The script must succeed with nothing on standard error.
 fn shell(port: u16, folder: &Path, command: &[&str]) -> String {
     let programs = Path::new(Kind::Serfling.program()).parent().unwrap();
     let path = needs::path();
@@ -127,7 +127,7 @@ fn fish_completes_the_same() {
 fn zsh_completes_the_same() {
     let agent = Agent::start(Kind::Serfling, &[]);
     let folder = installed();
-    // The functions of its completion system only run on a terminal.
+    // zsh's completion functions run only on a terminal, so they are stubbed.
     let system = "compdef() { :; }; compset() { :; }; _files() { echo files; }; _describe() { print -r -- $whole / $begun; }";
     for (words, shown) in [
         ("serfling mem", "members:List the members of the cluster /"),
@@ -147,7 +147,7 @@ fn zsh_completes_the_same() {
 }
 
 #[test]
-fn manual_pages_show_what_can_be_typed() {
+fn man_pages_cover_all_flags_and_options() {
     let folder = installed();
     let path = |name: &str| folder.path().join("share/man/man1").join(name);
     let page = |name: &str| std::fs::read_to_string(path(name)).unwrap();

@@ -1,4 +1,4 @@
-//! The client and the command line with a hostile server.
+//! Tests the RPC client and the CLI against a malicious server.
 
 use std::io::Write;
 use std::net::TcpStream;
@@ -11,13 +11,13 @@ use crate::common::raw::map;
 use rmpv::Value;
 use serfling::client::{Client, ClientError, Options};
 
-/// Characters that act on a terminal: they set the clipboard and the title, clear the screen, contain an 8-bit control
-/// character, overwrite the line, and reverse the direction of text.
+/// Terminal injection: sequences that set the clipboard and title, clear the screen (also with an 8-bit control character),
+/// overwrite the line, and reverse the text direction.
 const EVIL: &str = "\x1b]52;c;aGk=\x07\x1b]0;t\x1b\\\x1b[2J\u{9b}2J\rx\u{202e}y";
-/// The same text as it must be printed.
+/// The same text in its expected escaped form.
 const SHOWN: &str = "\\x1b]52;c;aGk=\\x07\\x1b]0;t\\x1b\\\\x1b[2J\\u009b2J\\rx\\u202ey";
 
-/// Memory limit for a command, in KiB. Honest answers of 8 MB need a small part of it.
+/// Memory limit for a command, in KiB. A legitimate 8 MB response needs only a fraction of it.
 const MEMORY_KIB: u32 = 256 * 1024;
 
 /// A complete list of members that repeats this item.
@@ -28,7 +28,7 @@ fn members_of(item: &[u8], count: u32) -> Vec<u8> {
     body
 }
 
-/// Runs our program with little memory.
+/// Runs serfling under the memory limit.
 fn run_in_little_memory(port: u16, arguments: &str) -> Output {
     let program = Kind::Serfling.program();
     let line =
@@ -42,7 +42,7 @@ fn run_in_little_memory(port: u16, arguments: &str) -> Output {
 }
 
 #[test]
-fn answers_that_would_fill_the_memory_are_refused() {
+fn memory_amplifying_response_is_rejected() {
     let port = serve(|_, seq, stream| {
         say(stream, seq, "", None);
         let _ = stream.write_all(&members_of(b"\x80", 8_000_000));
@@ -57,7 +57,7 @@ fn answers_that_would_fill_the_memory_are_refused() {
 }
 
 #[test]
-fn announced_huge_answers_are_refused() {
+fn response_with_huge_length_prefix_is_rejected() {
     let port = serve(|_, seq, stream| {
         say(stream, seq, "", None);
         let _ = stream.write_all(b"\x81\xa7Members\xdd\xff\xff\xff\xff");
@@ -82,7 +82,7 @@ fn event(payload: Vec<u8>) -> Value {
     ])
 }
 
-/// Sends records of a stream until they have this size.
+/// Sends `megabytes` MiB of stream records.
 fn flood(stream: &mut TcpStream, seq: u64, megabytes: usize) {
     let record = event(vec![7; 1 << 20]);
     for _ in 0..megabytes {
@@ -91,12 +91,12 @@ fn flood(stream: &mut TcpStream, seq: u64, megabytes: usize) {
 }
 
 #[test]
-fn members_watch_keeps_no_records_while_it_waits() {
+fn members_watch_does_not_buffer_records() {
     let port = serve(|command, seq, stream| match command {
         "stream" => {
             say(stream, seq, "", None);
             flood(stream, seq, 400);
-            // The command ends when its connection does.
+            // The command exits when its connection closes.
             let _ = stream.shutdown(std::net::Shutdown::Both);
         }
         _ => {
@@ -110,7 +110,7 @@ fn members_watch_keeps_no_records_while_it_waits() {
 }
 
 #[test]
-fn a_client_that_waits_for_an_answer_keeps_records_up_to_a_bound() {
+fn record_backlog_is_bounded_while_awaiting_response() {
     let port = serve(|command, seq, stream| match command {
         "stream" => say(stream, seq, "", None),
         _ => {
@@ -125,14 +125,14 @@ fn a_client_that_waits_for_an_answer_keeps_records_up_to_a_bound() {
     let pending = client.begin_members().unwrap();
     let error = client.next(&pending, None).unwrap_err();
     assert!(matches!(error, ClientError::Backlog(_)), "{error}");
-    // Nothing is lost: while the records are taken, reading continues.
+    // Nothing is lost: reading resumes as the records are consumed.
     for _ in 0..66 {
         assert!(client.next(&events, None).unwrap().is_some());
     }
     assert_eq!(client.next(&pending, None).unwrap().unwrap().len(), 1);
 }
 
-/// Answers every request with text that acts on a terminal.
+/// Responds to every request with terminal escape sequences.
 fn evil(command: &str, seq: u64, stream: &mut TcpStream) {
     let record = |stream: &mut TcpStream, kind: &str, payload: &str| {
         let body = map([
@@ -185,7 +185,7 @@ fn evil(command: &str, seq: u64, stream: &mut TcpStream) {
         "monitor" => {
             say(stream, seq, "", None);
             say(stream, seq, "", Some(&map([("Log", EVIL.into())])));
-            // The stream was requested before.
+            // The stream was opened by the previous request.
             let body = map([
                 ("Coalesce", false.into()),
                 ("Event", "user".into()),
@@ -216,7 +216,7 @@ fn evil(command: &str, seq: u64, stream: &mut TcpStream) {
     }
 }
 
-/// Checks that output for a terminal contains nothing that acts on it.
+/// Checks that output contains no characters that a terminal would interpret.
 fn assert_harmless(line: &[&str], text: &[u8]) {
     let text = std::str::from_utf8(text).expect("UTF-8");
     let obeyed = text
@@ -226,7 +226,7 @@ fn assert_harmless(line: &[&str], text: &[u8]) {
 }
 
 #[test]
-fn nothing_that_a_server_says_acts_on_the_terminal() {
+fn server_text_cannot_inject_terminal_escapes() {
     let port = serve(evil);
     for (line, parts) in [
         (

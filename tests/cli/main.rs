@@ -1,4 +1,4 @@
-//! Command lines, compared with Serf's: what they accept, print and end with.
+//! CLI tests, compared with Serf: accepted arguments, output and exit codes.
 
 #![allow(
     clippy::expect_used,

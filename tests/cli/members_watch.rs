@@ -1,4 +1,4 @@
-//! `members -watch` prints the list whenever it changes, with agents of both kinds.
+//! `members -watch` prints the member list whenever it changes, with both Serf and serfling agents.
 
 use std::path::Path;
 use std::process::Command;
@@ -44,7 +44,7 @@ impl Watch {
 }
 
 #[test]
-fn a_table_follows_each_change() {
+fn watch_prints_a_table_per_change() {
     for kind in Kind::BOTH {
         let mut agent = Agent::start(kind, &[]);
         let mut watch = Watch::start(&agent, &[]);
@@ -92,7 +92,7 @@ fn a_table_follows_each_change() {
 }
 
 #[test]
-fn in_json_a_line_is_a_list() {
+fn json_watch_prints_one_list_per_line() {
     for kind in Kind::BOTH {
         let agent = Agent::start(kind, &[]);
         let watch = Watch::start(&agent, &["-format=json", "-name=n[01]"]);
@@ -121,12 +121,16 @@ fn in_json_a_line_is_a_list() {
         wait_for("a list of two", || {
             names().last().is_some_and(|names| names == &["n0", "n1"])
         });
-        assert_eq!(names().len(), 2, "who is not asked for is no change");
+        assert_eq!(
+            names().len(),
+            2,
+            "a filtered-out member must not cause output"
+        );
     }
 }
 
 #[test]
-fn it_ends_when_nobody_reads_any_more() {
+fn watch_exits_when_stdout_closes() {
     let agent = Agent::start(Kind::Serfling, &[]);
     let mut line = Command::new("sh")
         .args([
@@ -137,7 +141,7 @@ fn it_ends_when_nobody_reads_any_more() {
         .arg(format!("127.0.0.1:{}", agent.rpc_port))
         .spawn()
         .unwrap();
-    // The list does not change.
+    // The command must exit even though the list never changes.
     wait_for("it ends", || line.try_wait().unwrap().is_some());
     let mut client = agent.client();
     wait_for("the stream is gone", || client.stat("rpc", "streams") == 0);

@@ -1,4 +1,4 @@
-//! The output of commands on a terminal, with agents of both kinds.
+//! Command output on a terminal, with both Serf and serfling agents.
 
 use std::fs::File;
 
@@ -12,7 +12,7 @@ fn members_watch_replaces_the_table_on_the_screen() {
         let mut terminal = Terminal::run(&["members", "-watch"], agent.rpc_port);
         terminal.wait_text(&["n1  ", "alive"]);
         let _other = Agent::join(Kind::Serfling, &agent, "n0");
-        // The new table comes line by line.
+        // The new table arrives line by line.
         terminal.wait_text(&["n0  ", "role=web", "n1  "]);
         let screen = terminal.screen();
         assert_eq!(screen.trim_end().lines().count(), 2, "{kind:?}: {screen}");
@@ -21,7 +21,7 @@ fn members_watch_replaces_the_table_on_the_screen() {
 }
 
 #[test]
-fn progress_is_for_people_alone() {
+fn progress_goes_only_to_the_terminal() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("out");
     let agent = Agent::start(Kind::Serfling, &["-encrypt=AAAAAAAAAAAAAAAAAAAAAA=="]);

@@ -1,4 +1,4 @@
-//! `top` on a pseudo-terminal, with agents of both kinds.
+//! Runs `top` on a pseudo-terminal, with both Serf and serfling agents.
 
 use std::process::{Command, Stdio};
 
@@ -19,7 +19,7 @@ fn command(agent: &Agent, arguments: &[&str]) {
 }
 
 #[test]
-fn members_and_events_appear_as_they_come() {
+fn top_shows_members_and_events_live() {
     for kind in Kind::BOTH {
         let agent = Agent::start(kind, &[]);
         let mut top = Terminal::run(&["top"], agent.rpc_port);
@@ -38,7 +38,7 @@ fn members_and_events_appear_as_they_come() {
 
         let other = Kind::BOTH.into_iter().find(|other| *other != kind).unwrap();
         let _other = Agent::join(other, &agent, "n0");
-        // Serf may report both nodes at once.
+        // Serf may coalesce both joins into one event.
         top.wait_text(&["Members 1-2 of 2", "member-join", "role=web"]);
         // The round-trip time to the other node, after the first probe.
         top.wait_text(&[" ms  role=web"]);
@@ -55,7 +55,7 @@ fn members_and_events_appear_as_they_come() {
 }
 
 #[test]
-fn an_agent_that_goes_and_comes_back_is_found_again() {
+fn top_reconnects_after_agent_restart() {
     for kind in Kind::BOTH {
         let mut agent = Agent::start(kind, &[]);
         let mut top = Terminal::run(&["top"], agent.rpc_port);
@@ -86,7 +86,7 @@ fn an_agent_that_hangs_is_not_shown_as_alive() {
 }
 
 #[test]
-fn the_terminal_is_restored_on_every_way_out() {
+fn terminal_is_restored_on_every_exit_path() {
     type End = fn(&mut Terminal);
     let ends: [(&str, End); 6] = [
         ("q", |top| top.press(b"q")),
@@ -113,7 +113,7 @@ fn the_terminal_is_restored_on_every_way_out() {
     }
 }
 
-/// Whether any cell of the screen has a colour.
+/// Whether any cell of the screen is colored.
 fn has_colors(top: &Terminal) -> bool {
     let screen = top.emulator.screen();
     let (rows, columns) = screen.size();
@@ -126,7 +126,7 @@ fn has_colors(top: &Terminal) -> bool {
 }
 
 #[test]
-fn no_color_switches_colours_off() {
+fn no_color_disables_colors() {
     let agent = Agent::start(Kind::Serfling, &[]);
     for (value, expected) in [("", true), ("1", false)] {
         let variables = [("NO_COLOR", value)];
@@ -144,7 +144,7 @@ fn no_color_switches_colours_off() {
 }
 
 #[test]
-fn it_ends_when_its_terminal_goes() {
+fn top_exits_when_terminal_closes() {
     let agent = Agent::start(Kind::Serfling, &[]);
     let mut top = Terminal::run(&["top"], agent.rpc_port);
     top.wait_text(&["Members 1-1 of 1"]);
@@ -155,7 +155,7 @@ fn it_ends_when_its_terminal_goes() {
 }
 
 #[test]
-fn it_begins_with_the_events_from_before() {
+fn top_shows_earlier_events_at_startup() {
     for kind in Kind::BOTH {
         let agent = Agent::start(kind, &["-node=n1"]);
         agent.connect().user_event("deploy", b"v1", false).unwrap();
@@ -173,7 +173,7 @@ fn it_begins_with_the_events_from_before() {
 }
 
 #[test]
-fn it_follows_the_size_of_the_terminal_and_takes_a_long_paste() {
+fn top_handles_resize_and_long_paste() {
     let agent = Agent::start(Kind::Serfling, &[]);
     let mut top = Terminal::run(&["top"], agent.rpc_port);
     top.wait_text(&["Members 1-1 of 1", "Events "]);
@@ -201,7 +201,7 @@ fn it_follows_the_size_of_the_terminal_and_takes_a_long_paste() {
 }
 
 #[test]
-fn without_a_terminal_or_an_agent_it_says_what_to_do() {
+fn top_without_terminal_or_agent_prints_a_hint() {
     let agent = Agent::start(Kind::Serfling, &[]);
     let output = Command::new(Kind::Serfling.program())
         .args(["top", &format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port)])

@@ -1,5 +1,5 @@
-//! Compares on which addresses agents listen, and which one they announce, with Serf, in separate network
-//! namespaces. This needs util-linux, iproute2, and root or unprivileged user namespaces.
+//! Compares serfling's listen and advertise addresses with Serf's, in separate network namespaces. Requires util-linux,
+//! iproute2, and either root or unprivileged user namespaces.
 
 use std::path::PathBuf;
 
@@ -9,7 +9,7 @@ use crate::common::sockets::listening;
 use crate::common::wait_for;
 
 #[test]
-fn wildcards_listen_where_the_reference_s_do() {
+fn wildcard_binds_match_serf() {
     let namespace = Namespace::new();
     namespace.ip("address add 10.7.7.1/32 dev lo");
     let mut both_families = 0;
@@ -55,7 +55,7 @@ fn wildcards_listen_where_the_reference_s_do() {
     assert_eq!(bound[0], bound[1]);
 }
 
-/// The address that an agent announces in a namespace; `none` if it does not start.
+/// The address that an agent advertises in a namespace, or `none` if it fails to start.
 fn announced(kind: Kind, namespace: &Namespace, flags: &[&str]) -> String {
     let flags = [&["-node=x"][..], flags].concat();
     let mut node = AgentInside::start(namespace, kind, &flags);
@@ -75,7 +75,7 @@ fn announced(kind: Kind, namespace: &Namespace, flags: &[&str]) -> String {
 }
 
 #[test]
-fn the_announced_address_is_the_reference_s_choice() {
+fn advertised_address_matches_serf() {
     for (setting, expected) in [
         // Only the loopback interface.
         ("", "none"),
@@ -193,14 +193,14 @@ fn the_announced_address_is_the_reference_s_choice() {
             namespace.ip(command);
         }
         let [theirs, ours] = Kind::BOTH.map(|kind| announced(kind, &namespace, &[]));
-        // Serf ends without a network, and this agent waits for one.
+        // Without a network, Serf exits, whereas serfling waits for one.
         let ours = if ours == "127.0.0.1" { "none" } else { &ours };
         assert_eq!([&theirs, ours], [expected; 2], "{setting}");
     }
 }
 
 #[test]
-fn an_address_that_was_named_is_announced_though_it_is_no_private_one() {
+fn explicit_address_is_advertised_even_if_not_private() {
     let namespace = Namespace::new();
     namespace.add_interface("v0");
     namespace.ip("address add 10.5.5.5/24 dev v0");
@@ -220,15 +220,15 @@ fn an_address_that_was_named_is_announced_though_it_is_no_private_one() {
         let announced = Kind::BOTH.map(|kind| announced(kind, &namespace, flags));
         assert_eq!(announced, [expected; 2], "{flags:?}");
     }
-    // Serf announces `::` here, which no node can reach.
+    // Serf advertises `::` here, which no node can reach.
     for flags in ["-bind=:7946", "-bind=[::]:7946"] {
         assert_eq!(announced(Kind::Serfling, &namespace, &[flags]), "10.5.5.5");
     }
 }
 
-/// Two machines on a cable without a router have no others. Serf does not start there.
+/// Two hosts on a direct link without a router have only link-local addresses. Serf fails to start in that case.
 #[test]
-fn an_address_of_the_cable_is_announced_if_there_is_no_other() {
+fn link_local_address_is_advertised_as_last_resort() {
     let namespace = Namespace::new();
     namespace.add_interface("v0");
     namespace.ip("address add 169.254.3.3/16 dev v0");
@@ -239,8 +239,8 @@ fn an_address_of_the_cable_is_announced_if_there_is_no_other() {
     assert_eq!(announced(Kind::Serfling, &namespace, &[]), "10.1.2.3");
 }
 
-/// Starts two agents of these kinds, with default flags except for names and a join, in namespaces with these
-/// addresses. Checks that streams and packets work in both directions.
+/// Starts two agents with default flags, apart from names and a join, in namespaces with the given addresses. Checks that TCP
+/// and UDP work in both directions.
 fn find_each_other(kinds: [Kind; 2], settings: [&[&str]; 2], join: &str, announced: [&str; 2]) {
     let first = Namespace::new();
     let second = Namespace::beside(&first);
@@ -284,12 +284,12 @@ fn find_each_other(kinds: [Kind; 2], settings: [&[&str]; 2], join: &str, announc
     for node in [&one, &two] {
         let log = node.log();
         assert!(!log.contains("::ffff:"), "{log}");
-        // A reference node would take itself for another one if its address were not repeated as it wrote it.
+        // A Serf agent reports a conflict with itself unless its address is echoed in exactly the form that it sent.
         assert!(!log.contains("Conflicting address"), "{log}");
     }
 }
 
-/// The kinds of the two agents, without the pair of two references.
+/// All pairs of implementations that include serfling.
 const PAIRS: [[Kind; 2]; 3] = [
     [Kind::Serfling, Kind::Serfling],
     [Kind::Reference, Kind::Serfling],
@@ -297,7 +297,7 @@ const PAIRS: [[Kind; 2]; 3] = [
 ];
 
 #[test]
-fn nodes_of_a_network_without_default_route_find_each_other() {
+fn nodes_join_without_default_route() {
     for kinds in PAIRS {
         let settings: [&[&str]; 2] = [
             &["address add 10.77.0.1/24 dev wire"],
@@ -308,7 +308,7 @@ fn nodes_of_a_network_without_default_route_find_each_other() {
 }
 
 #[test]
-fn nodes_of_a_network_of_ipv6_alone_find_each_other() {
+fn nodes_join_on_ipv6_only_network() {
     for kinds in PAIRS {
         let settings: [&[&str]; 2] = [
             &["-6 address add fd77::1/64 dev wire nodad"],
@@ -319,9 +319,9 @@ fn nodes_of_a_network_of_ipv6_alone_find_each_other() {
 }
 
 #[test]
-fn a_node_of_ipv4_and_one_of_ipv6_find_each_other() {
+fn ipv4_and_ipv6_nodes_join_each_other() {
     for kinds in PAIRS {
-        // One announces an IPv4 address and the other an IPv6 one. Both have both.
+        // Both nodes are dual-stack, but one advertises IPv4 and the other IPv6.
         let settings: [&[&str]; 2] = [
             &[
                 "-6 address add fd77::1/64 dev wire nodad",

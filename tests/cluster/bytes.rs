@@ -1,4 +1,4 @@
-//! Names, tags, events and queries with bytes that are not text look the same with both kinds of agents.
+//! Names, tags, events and queries that are not valid UTF-8 behave the same in Serf and serfling.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -14,18 +14,18 @@ use crate::common::wait_for;
 use Kind::{Reference, Serfling};
 
 const PATIENCE: Duration = Duration::from_secs(30);
-/// A name in Latin-1, and an incomplete character.
+/// A Latin-1 name, followed by a truncated UTF-8 sequence.
 const NAME: &[u8] = b"caf\xe9 \xe2\x82";
 /// The same name for a shell's `printf`.
 const NAME_PRINTED: &str = r"caf\351 \342\202";
-/// Our internal form for such bytes, in a text from outside.
-const LOOKS_HELD: &[u8] = "\u{10fe80}\u{10feff}".as_bytes();
+/// Valid UTF-8 input that collides with serfling's internal escaping of invalid bytes.
+const ESCAPE_LOOKALIKE: &[u8] = "\u{10fe80}\u{10feff}".as_bytes();
 
 fn held(bytes: &[u8]) -> String {
     lossless::from_bytes(bytes).into_owned()
 }
 
-/// Starts a node with this name, and with a tag whose key and value are not text.
+/// Starts a node whose name, tag name and tag value are not valid UTF-8.
 fn start_named(kind: Kind, to: &Node, arguments: &[&str]) -> Node {
     let shell =
         format!(r#"set -- "$@" "-node=$(printf '{NAME_PRINTED}')" "-tag=$(printf 'k\376=v\377')""#);
@@ -42,18 +42,18 @@ fn start_named(kind: Kind, to: &Node, arguments: &[&str]) -> Node {
         ..Surroundings::default()
     };
     let (folder, ports) = (tempfile::tempdir().unwrap(), (free_port(), free_port()));
-    let agent = Agent::start_among(folder, kind, &all, surroundings, ports);
+    let agent = Agent::start_in_environment(folder, kind, &all, surroundings, ports);
     Node::of(&held(NAME), agent)
 }
 
-/// The kinds of three nodes. The second one has the name that is not text.
+/// The implementations of three nodes. The second node has the non-UTF-8 name.
 const KINDS: [[Kind; 3]; 2] = [
     [Reference, Serfling, Reference],
     [Serfling, Reference, Serfling],
 ];
 
 #[test]
-fn a_name_and_tags_of_any_bytes_are_a_member_like_others() {
+fn non_utf8_name_and_tags_propagate() {
     for [first, second, third] in KINDS {
         let a = Node::start(first, "a", &[]);
         let b = start_named(second, &a, &[]);
@@ -66,7 +66,7 @@ fn a_name_and_tags_of_any_bytes_are_a_member_like_others() {
             assert_eq!(tags.get(&held(b"k\xfe")), Some(&*held(b"v\xff")));
         }
         // The tags are changed over RPC too, by nodes of both kinds.
-        let (key, value) = (held(b"\xc0\x80"), held(LOOKS_HELD));
+        let (key, value) = (held(b"\xc0\x80"), held(ESCAPE_LOOKALIKE));
         nodes[0].client.update_tags(&[(&key, &value)], &[]).unwrap();
         wait_until("the tag is known", &mut nodes, |nodes| {
             nodes
@@ -74,7 +74,7 @@ fn a_name_and_tags_of_any_bytes_are_a_member_like_others() {
                 .all(|node| node.members()["a"].tags.get(&key) == Some(&*value))
         });
         wait_for_agreement(&mut nodes, 3);
-        // Commands of both kinds print the same about it.
+        // Both CLIs print the same output for the member.
         for node in &nodes {
             let show = |kind: Kind| {
                 let rpc = format!("-rpc-addr=127.0.0.1:{}", node.agent.rpc_port);
@@ -96,7 +96,7 @@ fn a_name_and_tags_of_any_bytes_are_a_member_like_others() {
 }
 
 #[test]
-fn events_of_any_name_reach_all_and_those_who_come_later() {
+fn non_utf8_event_names_are_delivered_and_replayed() {
     for [first, second, third] in KINDS {
         let a = Node::start(first, "a", &[]);
         let b = start_named(second, &a, &[]);
@@ -104,7 +104,7 @@ fn events_of_any_name_reach_all_and_those_who_come_later() {
         wait_for_agreement(&mut nodes, 2);
         let names = [
             held(b"\xff\xfe"),
-            held(LOOKS_HELD),
+            held(ESCAPE_LOOKALIKE),
             held("größe".as_bytes()),
         ];
         for name in &names {
@@ -135,15 +135,15 @@ fn events_of_any_name_reach_all_and_those_who_come_later() {
         let mut expected = names.to_vec();
         expected.sort_unstable();
         assert_eq!(heard, expected);
-        // Its clocks have the others' values, so the rest of the state has arrived too.
+        // The clocks have been synchronized, so the rest of the state has arrived too.
         assert!(late.stat("serf", "event_time") > 3);
     }
 }
 
 #[test]
-fn queries_of_any_name_are_answered_and_by_whoever_has_any_name() {
+fn non_utf8_query_and_responder_names_round_trip() {
     for [first, second, _] in KINDS {
-        // The local profile repeats a message only twice, so it may miss a node.
+        // The local profile transmits a broadcast only twice, so it may miss a node.
         let lan = ["-profile=lan"];
         let a = Node::start(first, "a", &lan);
         let b = start_named(second, &a, &lan);
@@ -151,7 +151,7 @@ fn queries_of_any_name_are_answered_and_by_whoever_has_any_name() {
         wait_for_agreement(&mut nodes, 2);
         let asked = held(b"what\xff");
         let stream = nodes[1].stream("query");
-        // Name and tag select only the node with the name.
+        // The name and tag filters match only the node with the non-UTF-8 name.
         let request = QueryRequest {
             name: asked.clone(),
             payload: Some(b"\xfe".to_vec()),
@@ -188,7 +188,7 @@ fn queries_of_any_name_are_answered_and_by_whoever_has_any_name() {
 }
 
 #[test]
-fn files_and_handlers_get_the_bytes_themselves() {
+fn snapshot_and_handlers_get_raw_bytes() {
     let folder = tempfile::tempdir().unwrap();
     let (snapshot, seen) = (folder.path().join("snapshot"), folder.path().join("seen"));
     for kind in Kind::BOTH {
@@ -206,7 +206,7 @@ fn files_and_handlers_get_the_bytes_themselves() {
         let expected = [NAME, b"|\xff=\xfe|"].concat();
         assert_eq!(std::fs::read(&seen).unwrap(), expected);
         std::fs::remove_file(&seen).unwrap();
-        // The member's name is in the file of each kind, which can read it again.
+        // Both implementations write the raw name to the snapshot.
         let line = [b"alive: ", NAME, b" 127.0.0.1:"].concat();
         wait_for("the file has the name", || {
             let bytes = std::fs::read(&snapshot).unwrap_or_default();

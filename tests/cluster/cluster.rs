@@ -1,4 +1,4 @@
-//! Clusters of both kinds of agents on the loopback address.
+//! Helpers for mixed clusters of Serf and serfling agents on the loopback interface.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,7 +12,7 @@ use crate::common::agent::{Agent, Kind, free_port};
 /// Time limit for the slowest change, which is the failure of a node in the local profile.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// A flag for nodes that wait long for answers, to queries, key operations and probes: 8 s instead of 1.6 s in a small cluster.
+/// Selects longer timeouts for queries, key operations and probes: 8 s instead of 1.6 s in a small cluster.
 pub(crate) const PATIENT: &str = "-profile=wan";
 
 /// A member in an agent's list.
@@ -46,7 +46,7 @@ impl Node {
         Self::of(name, Agent::start_at(kind, &all, ports))
     }
 
-    /// A node with this name whose agent runs.
+    /// Wraps a running agent.
     pub(crate) fn of(name: &str, agent: Agent) -> Self {
         let client = agent.connect();
         let name = name.to_owned();
@@ -57,7 +57,7 @@ impl Node {
         }
     }
 
-    /// Starts an agent that joins a node at its start.
+    /// Starts an agent that joins `other` at startup.
     pub(crate) fn joining(kind: Kind, name: &str, other: &Self, arguments: &[&str]) -> Self {
         // In the local profile an attempt may take a second.
         let join = format!("-retry-join={}", other.gossip_addr());
@@ -66,14 +66,15 @@ impl Node {
         Self::start(kind, name, &all)
     }
 
-    /// Subscribes to events. Serf begins a stream after its answer, but before it reads the client's next request.
+    /// Subscribes to events. Serf activates a stream only after responding, but before it reads the next request, so a second
+    /// request acts as a barrier.
     pub(crate) fn stream(&mut self, filter: &str) -> Subscription<StreamEvent> {
         let stream = self.client.stream(filter).expect("a stream");
         self.client.members().expect("members");
         stream
     }
 
-    /// Joins over RPC. Returns how many nodes answered, and the error.
+    /// Joins over RPC. Returns the number of nodes joined and any error.
     pub(crate) fn join(&mut self, addresses: &[String]) -> (usize, Option<String>) {
         match self.client.join(addresses, false) {
             Ok(joined) => (joined.count, joined.error),
@@ -121,7 +122,7 @@ impl Node {
     }
 }
 
-/// Fails, and prints what all nodes see and have logged.
+/// Prints every node's member list and log, then panics.
 pub(crate) fn give_up(why: &str, nodes: &mut [Node]) -> ! {
     for node in &mut *nodes {
         let members = node.members();
@@ -154,7 +155,7 @@ pub(crate) fn wait_for_status(nodes: &mut [Node], name: &str, status: Option<Mem
 
 /// Waits until all nodes have the same list, with this many members alive.
 pub(crate) fn wait_for_agreement(nodes: &mut [Node], alive: usize) {
-    wait_until("all see the same", nodes, |nodes| {
+    wait_until("all member lists agree", nodes, |nodes| {
         let mut views = nodes.iter_mut().map(Node::members);
         let Some(first) = views.next() else {
             return true;

@@ -1,5 +1,5 @@
-//! Discovery by multicast DNS, with Serf's agents and ours, on the loopback interface and between network
-//! namespaces. The latter need util-linux, iproute2, and root or unprivileged user namespaces.
+//! mDNS discovery between Serf and serfling agents, on the loopback interface and across network namespaces. The namespace tests
+//! require util-linux, iproute2, and either root or unprivileged user namespaces.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -14,13 +14,13 @@ use simple_dns::{CLASS, Name, Packet, QCLASS, QTYPE, Question, ResourceRecord};
 use socket2::{Domain, Socket, Type};
 
 #[test]
-fn the_reference_finds_ours_that_waits() {
+fn serf_discovers_running_serfling() {
     let wire = Wire::new();
     let ours = wire.start(0, Kind::Serfling, &[]);
     ours.wait_log("Starting mDNS listener on interface end0");
     ours.wait_members(1);
     let reference = wire.start(1, Kind::Reference, &[]);
-    // Itself and our agent, both at once or one after the other.
+    // Serf joins itself and the serfling agent, in one attempt or two.
     wait_for("it has joined two hosts", || {
         let log = reference.log();
         let joined = log.split("agent.mdns: Joined ").skip(1);
@@ -32,10 +32,10 @@ fn the_reference_finds_ours_that_waits() {
 }
 
 #[test]
-fn ours_finds_the_reference_that_waits() {
+fn serfling_discovers_running_serf() {
     let wire = Wire::new();
     let reference = wire.start(0, Kind::Reference, &[]);
-    // It has found only itself and pauses for a minute.
+    // Serf has found only itself and will not poll again for a minute.
     reference.wait_log("agent.mdns: Joined 1 hosts");
     let ours = wire.start(1, Kind::Serfling, &[]);
     ours.wait_log("agent.mdns: Joining 10.77.0.1:7946");
@@ -44,7 +44,7 @@ fn ours_finds_the_reference_that_waits() {
 }
 
 #[test]
-fn either_version_of_ip_will_do() {
+fn discovery_works_with_either_ip_version() {
     for without in ["-mdns-disable-ipv4", "-mdns-disable-ipv6"] {
         let wire = Wire::new();
         let one = wire.start(0, Kind::Serfling, &[without]);
@@ -60,7 +60,7 @@ fn only_the_chosen_interface_is_used() {
     let apart = wire.start(0, Kind::Serfling, &["-mdns-iface=lo"]);
     apart.wait_log("Starting mDNS listener on interface lo");
     let ours = wire.start(1, Kind::Serfling, &[]);
-    // This agent uses the loopback interface, and has asked as often as the other when it is found.
+    // Once this third agent is discovered, the loopback-only agent has had just as many chances.
     let third = [
         "-node=third",
         "-bind=10.77.0.1:7950",
@@ -72,8 +72,8 @@ fn only_the_chosen_interface_is_used() {
     apart.wait_members(1);
 }
 
-/// The answer of this cluster's agent to a question on the loopback interface: kinds and contents of the records, without their
-/// lifetime and section.
+/// Sends an mDNS question on the loopback interface. Returns the type and data of each record in this cluster's response,
+/// ignoring TTL and section.
 fn answer(cluster: &str, name: &str, qtype: QTYPE) -> BTreeSet<String> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, None).unwrap();
     socket
@@ -93,7 +93,7 @@ fn answer(cluster: &str, name: &str, qtype: QTYPE) -> BTreeSet<String> {
     query.questions.push(question);
     let question = query.build_bytes_vec().unwrap();
     let (mut buffer, mut length) = ([0; 9000], 0);
-    // Serf serves its clients a moment before it listens for such questions. Other tests' agents may answer some too.
+    // Serf accepts RPC clients shortly before it starts its mDNS listener. Agents of other tests may also respond.
     wait_for("an answer", || {
         socket.send_to(&question, "224.0.0.251:5353").unwrap();
         length = socket.recv(&mut buffer).unwrap_or_default();
@@ -104,7 +104,7 @@ fn answer(cluster: &str, name: &str, qtype: QTYPE) -> BTreeSet<String> {
     let records = answer.answers.iter().chain(&answer.additional_records);
     let describe = records.map(|record| match &record.rdata {
         RData::PTR(pointer) => format!("{} PTR {}", record.name, pointer.0),
-        // The host has another name.
+        // The target host name differs, so it is omitted.
         RData::SRV(srv) => format!(
             "{} SRV {} {} {}",
             record.name, srv.priority, srv.weight, srv.port
@@ -123,10 +123,10 @@ fn answer(cluster: &str, name: &str, qtype: QTYPE) -> BTreeSet<String> {
 }
 
 #[test]
-fn on_the_loopback_interface_answers_are_the_reference_s_and_nodes_find_each_other() {
+fn loopback_mdns_records_match_serf_and_nodes_join() {
     let port = crate::common::agent::free_port();
     let bind = format!("-bind=127.0.0.1:{port}");
-    // No other test has this cluster.
+    // Use a cluster name that is unique to this test.
     let cluster = format!("test{}", std::process::id());
     let service = format!("_serf_{cluster}._tcp.local");
     let node = format!("n1.{service}");
@@ -160,7 +160,7 @@ fn on_the_loopback_interface_answers_are_the_reference_s_and_nodes_find_each_oth
     assert_eq!(client.stat("serf", "members"), 1);
 }
 
-/// Announces nodes at these ports of this machine on the loopback interface, until the test ends.
+/// Advertises nodes at these local ports over mDNS on the loopback interface, until the test exits.
 fn announce(service: &str, ports: &[u16]) {
     let mut reply = Packet::new_reply(0);
     let owned = |name: &str| Name::new(name).unwrap().into_owned();
@@ -191,13 +191,13 @@ fn announce(service: &str, ports: &[u16]) {
     });
 }
 
-/// Anybody in the network can announce nodes.
+/// Any host on the network can advertise nodes.
 #[test]
-fn announced_nodes_that_never_answer_hold_up_no_real_one() {
+fn unresponsive_discovered_nodes_do_not_delay_join() {
     let cluster = format!("silent{}", std::process::id());
     let service = format!("_serf_{cluster}._tcp.local");
     let discover = format!("-discover={cluster}");
-    // They accept streams, and say nothing.
+    // These listeners accept connections but never respond.
     let silent = [(); 16].map(|()| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap());
     let ports = silent.each_ref().map(|it| it.local_addr().unwrap().port());
     announce(&service, &ports);
@@ -206,13 +206,13 @@ fn announced_nodes_that_never_answer_hold_up_no_real_one() {
         new.log().contains("agent.mdns: Joining")
     });
     let started = Instant::now();
-    // This one looks for nobody.
+    // This agent does no discovery of its own.
     let real = Agent::start(Kind::Serfling, &["-node=real"]);
     announce(&service, &[real.gossip_port]);
     let mut client = new.client();
     wait_for("two members", || client.stat("serf", "members") == 2);
     let took = started.elapsed();
-    // An attempt takes ten seconds.
+    // A join attempt times out after ten seconds.
     assert!(took < Duration::from_secs(9), "{took:?}\n{}", new.log());
     drop(silent);
 }

@@ -1,31 +1,31 @@
-//! A small disk with faults.
+//! A small file system with fault injection.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use crate::common::folder_in_memory;
 use crate::common::mounts::{make_read_only, mount_disk, unmount};
+use crate::common::tempdir_in_memory;
 
 /// Size of the disk, in KiB: enough for an agent's log and files.
 const SIZE_KIB: u32 = 4096;
 /// Size of the disk's pages.
 const PAGE_BYTES: usize = 4096;
 
-/// The faults.
+/// The injectable disk faults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// The disk is full, in the middle of a line of the snapshot.
+    /// The disk fills up in the middle of a snapshot line.
     Full,
     /// No file can be created or renamed. The open snapshot is deleted.
     ReadOnly,
-    /// The folder with the agent's files is deleted.
+    /// The directory that holds the agent's files is deleted.
     Vanished,
-    /// The process can't open any more files. The open snapshot is deleted.
+    /// The process runs out of file descriptors. The open snapshot is deleted.
     NoDescriptors,
 }
 
-/// A separate disk, or a folder if that is enough.
+/// A dedicated tmpfs, or a plain directory if the fault does not need a mount.
 pub(crate) struct Disk {
     root: tempfile::TempDir,
     fault: Fault,
@@ -33,7 +33,7 @@ pub(crate) struct Disk {
 
 impl Disk {
     pub(crate) fn new(fault: Fault) -> Self {
-        let root = folder_in_memory();
+        let root = tempdir_in_memory();
         if matches!(fault, Fault::Full | Fault::ReadOnly) {
             mount_disk(root.path(), SIZE_KIB);
         }
@@ -42,12 +42,12 @@ impl Disk {
         disk
     }
 
-    /// The disk itself.
+    /// The root of the file system.
     pub(crate) fn root(&self) -> &Path {
         self.root.path()
     }
 
-    /// The folder with the agent's files.
+    /// The directory that holds the agent's files.
     pub(crate) fn folder(&self) -> PathBuf {
         self.root.path().join("files")
     }
@@ -107,7 +107,7 @@ impl Disk {
         while ballast.write_all(&[b'x'; PAGE_BYTES]).is_ok() {}
     }
 
-    /// Appends a comment, so that the next line begins in this page of the disk and ends in a new one.
+    /// Pads a file with a comment so that the next line crosses a page boundary.
     fn fill_page(&self, name: &str) {
         let path = self.file(name);
         let used = usize::try_from(fs::metadata(&path).unwrap().len()).unwrap() % PAGE_BYTES;
@@ -121,7 +121,7 @@ impl Disk {
 impl Drop for Disk {
     fn drop(&mut self) {
         if matches!(self.fault, Fault::Full | Fault::ReadOnly) {
-            // Unmount, as the folder can't be removed otherwise. If this fails, the mounts disappear with the process.
+            // The directory cannot be removed while mounted. If unmounting fails, the mounts disappear with the process.
             let _ = std::process::Command::new("umount")
                 .args(["--recursive", "--lazy"])
                 .arg(self.root.path())

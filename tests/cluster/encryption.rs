@@ -1,4 +1,4 @@
-//! Encrypted clusters: keys of every size, keys that are wrong or missing, and keyrings that change.
+//! Encrypted clusters: all key sizes, wrong or missing keys, and key rotation.
 
 use std::path::{Path, PathBuf};
 
@@ -9,7 +9,7 @@ use serfling::model::{KeyOperation, MemberStatus};
 use crate::cluster::{Node, PATIENT, wait_for_agreement, wait_until};
 use crate::common::agent::{Kind, free_port};
 use crate::common::cli::run;
-use crate::common::folder_in_memory;
+use crate::common::tempdir_in_memory;
 
 use Kind::{Reference, Serfling};
 
@@ -18,7 +18,7 @@ fn key(byte: u8, length: usize) -> String {
 }
 
 #[test]
-fn keys_of_every_size_encrypt() {
+fn all_key_sizes_interoperate() {
     for (number, length) in (1..).zip([16, 24, 32]) {
         let encrypt = format!("-encrypt={}", key(number, length));
         let a = Node::start(Reference, "a", &[&encrypt]);
@@ -37,7 +37,7 @@ fn keys_of_every_size_encrypt() {
 }
 
 #[test]
-fn a_wrong_or_missing_key_is_refused_from_either_side() {
+fn wrong_or_missing_key_is_rejected_in_both_directions() {
     let right = format!("-encrypt={}", key(1, 16));
     let wrong = format!("-encrypt={}", key(2, 16));
     for (inside, outside) in [(Reference, Serfling), (Serfling, Reference)] {
@@ -51,7 +51,7 @@ fn a_wrong_or_missing_key_is_refused_from_either_side() {
             assert_eq!(stranger.status_of("encrypted"), None);
             assert_eq!(encrypted.status_of("stranger"), None);
         }
-        // An agent that can't join at its start says once why, and what to do.
+        // An agent whose initial join fails reports the cause once, with a remedy.
         let join = format!("-join={}", encrypted.gossip_addr());
         let bind = format!("-bind=127.0.0.1:{}", free_port());
         let rpc = format!("-rpc-addr=127.0.0.1:{}", free_port());
@@ -81,10 +81,10 @@ fn keyring(folder: &Path, name: &str, keys: &[&str]) -> (PathBuf, String) {
 }
 
 #[test]
-fn keyrings_change_from_either_kind() {
+fn key_rotation_works_from_serf_and_serfling() {
     for driver in [0, 1] {
         let (one, two) = (key(1, 16), key(2, 32));
-        let folder = folder_in_memory();
+        let folder = tempdir_in_memory();
         let (path_a, file_a) = keyring(folder.path(), "a", &[&one]);
         let (path_b, file_b) = keyring(folder.path(), "b", &[&one]);
         let a = Node::start(Reference, "a", &[&file_a, PATIENT]);
@@ -124,11 +124,11 @@ fn keyrings_change_from_either_kind() {
             .keys
             .unwrap();
         assert_eq!(keys, [(two.clone(), 2)]);
-        // Both kinds have written the same file.
+        // Both implementations write identical keyring files.
         let files = [path_a, path_b].map(|path| std::fs::read_to_string(path).unwrap());
         assert_eq!(files[0], files[1]);
         assert_eq!(files[0], format!("[\n  \"{two}\"\n]"));
-        // The nodes still understand each other.
+        // The nodes can still communicate.
         nodes[driver]
             .client
             .user_event("after", b"", false)
@@ -144,7 +144,7 @@ fn keyrings_change_from_either_kind() {
 }
 
 #[test]
-fn a_label_keeps_clusters_apart() {
+fn gossip_label_separates_clusters() {
     let blue = Node::start(Serfling, "blue", &["-gossip-label=blue"]);
     let other = Node::joining(Serfling, "other", &blue, &["-gossip-label=blue"]);
     let mut nodes = [blue, other];
@@ -161,9 +161,9 @@ fn a_label_keeps_clusters_apart() {
     }
 }
 
-/// At each step, neighbours may be one step behind or ahead.
+/// At each step of the rollout, peers may be one step behind or ahead.
 #[test]
-fn a_plain_cluster_can_be_encrypted_while_it_runs() {
+fn encryption_can_be_enabled_without_downtime() {
     let folder = tempfile::tempdir().unwrap();
     let config = |incoming: bool, outgoing: bool| {
         let path = folder.path().join(format!("{incoming}-{outgoing}.json"));
@@ -205,7 +205,7 @@ fn a_plain_cluster_can_be_encrypted_while_it_runs() {
             .contains("some gossip may be unencrypted");
         assert_eq!(warned, ahead == prepared || ahead == encrypting);
     }
-    // After the last step, messages without encryption are refused.
+    // After the last step, unencrypted messages are rejected.
     let inside = Node::start(Serfling, "inside", &[&strict]);
     let mut plain = Node::start(Serfling, "plain", &[&prepared]);
     let (count, error) = plain.join(&[inside.gossip_addr()]);

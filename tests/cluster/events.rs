@@ -18,7 +18,7 @@ use crate::common::{replies, wait_for};
 
 use Kind::{Reference, Serfling};
 
-/// Less than the time between push/pulls, so gossip alone must bring everything.
+/// Shorter than the push/pull interval, so gossip alone must deliver everything.
 const PATIENCE: Duration = Duration::from_secs(25);
 
 fn five(arguments: &[&str]) -> Vec<Node> {
@@ -90,9 +90,9 @@ fn burst_reaches_a_serf_agent_at_the_rate_that_it_tolerates() {
     });
 }
 
-/// The events come faster than an agent can send them, so it makes the clients wait.
+/// Events arrive faster than the agent can send them, so it applies backpressure to the clients.
 #[test]
-fn a_flood_of_events_reaches_another_node_whole() {
+fn event_flood_is_delivered_without_loss() {
     let a = Node::start(Serfling, "a", &["-profile=lan"]);
     let b = Node::joining(Serfling, "b", &a, &["-profile=lan"]);
     let mut nodes = vec![a, b];
@@ -116,11 +116,11 @@ fn a_flood_of_events_reaches_another_node_whole() {
 }
 
 #[test]
-fn queries_are_answered_across_kinds() {
-    // The local profile repeats a message only twice, so it may miss a node.
+fn queries_work_between_serf_and_serfling() {
+    // The local profile transmits a broadcast only twice, so it may miss a node.
     let mut nodes = five(&["-tag", "role=web", "-profile=lan"]);
     let streams: Vec<_> = nodes.iter_mut().map(|node| node.stream("query")).collect();
-    // All at once, as each lasts for its whole time.
+    // Run the queries concurrently, because each stays open until its timeout.
     let asked = [(0, 0), (1, 0), (0, 2), (1, 2)].map(|(asker, relay_factor)| {
         let request = QueryRequest {
             name: format!("load-{asker}-{relay_factor}"),
@@ -172,12 +172,12 @@ fn queries_are_answered_across_kinds() {
 }
 
 #[test]
-fn a_query_can_be_done_before_its_time_when_everybody_has_answered() {
+fn query_completes_early_once_all_members_respond() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("early.json");
     std::fs::write(&path, r#"{"query_early_done": true}"#).unwrap();
     let handler = "-event-handler=query:load=echo 1";
-    // The LAN profile repeats each message more often than the local one, which may miss a node.
+    // The LAN profile retransmits more often than the local profile, which may miss a node.
     let arguments = [handler, "-profile=lan"];
     let config = format!("-config-file={}", path.display());
     let asker = Node::start(Serfling, "n0", &[&config, handler, "-profile=lan"]);
@@ -199,15 +199,15 @@ fn a_query_can_be_done_before_its_time_when_everybody_has_answered() {
 }
 
 #[test]
-fn filters_choose_who_is_asked() {
-    // The local profile repeats a message only twice, so it may miss a node.
+fn query_filters_select_nodes() {
+    // The local profile transmits a broadcast only twice, so it may miss a node.
     let lan = "-profile=lan";
     let mut nodes = vec![Node::start(Serfling, "ours", &[lan, "-tag", "dc=east"])];
     let other = Node::joining(Reference, "other", &nodes[0], &[lan, "-tag", "dc=west"]);
     nodes.push(other);
     wait_for_agreement(&mut nodes, 2);
     let mut asked = Vec::new();
-    // All at once, as each lasts for its whole time.
+    // Run the queries concurrently, because each stays open until its timeout.
     for (at, node) in nodes.iter_mut().enumerate() {
         for (filter_nodes, filter_tags, expected) in [
             (vec!["ours".to_owned()], vec![], vec!["ours"]),
@@ -251,7 +251,7 @@ fn filters_choose_who_is_asked() {
 }
 
 #[test]
-fn coordinates_are_known_from_both_sides_and_everybody_is_reached() {
+fn coordinates_and_reachability_work_in_mixed_cluster() {
     let mut nodes = vec![Node::start(Reference, "reference", &[])];
     let ours = Node::joining(Serfling, "ours", &nodes[0], &[]);
     nodes.push(ours);
@@ -279,7 +279,7 @@ fn coordinates_are_known_from_both_sides_and_everybody_is_reached() {
                     "Successfully contacted all live nodes",
                 ),
             ] {
-                // An answer to `reachability` may be late.
+                // An ack for `reachability` may arrive too late, so retry.
                 wait_for(&format!("{program:?} {arguments:?}"), || {
                     let mut command = Command::new(program.program());
                     let output = command.args(&arguments).output().unwrap();
@@ -293,7 +293,7 @@ fn coordinates_are_known_from_both_sides_and_everybody_is_reached() {
 }
 
 #[test]
-fn events_from_before_a_join_are_heard_only_where_they_are_wanted() {
+fn events_before_join_are_delivered_only_with_replay() {
     for (first, second) in [(Reference, Serfling), (Serfling, Reference)] {
         let mut old = Node::start(first, "old", &[]);
         for number in 0..5u8 {
@@ -306,7 +306,7 @@ fn events_from_before_a_join_are_heard_only_where_they_are_wanted() {
         let mut nodes = vec![old];
         let fresh = Node::joining(second, "fresh", &nodes[0], &[]);
         nodes.push(fresh);
-        // Events that are sent during the join may count as older than it.
+        // Events sent during the join may be treated as predating it.
         wait_until("it has joined", &mut nodes, |nodes| {
             nodes[1].agent.log().contains("Join completed")
         });
@@ -319,9 +319,9 @@ fn events_from_before_a_join_are_heard_only_where_they_are_wanted() {
     }
 }
 
-/// Anybody can record the state that a member sends when it joins another one, and old events.
+/// An attacker can capture and replay both a member's join push/pull and old events.
 #[test]
-fn a_recorded_state_makes_no_old_events_new() {
+fn replayed_push_pull_does_not_revive_old_events() {
     let mut member = Node::start(Serfling, "member", &[]);
     for number in 0..5 {
         member

@@ -1,4 +1,4 @@
-//! Kills at random moments, and signals during a join or a leave.
+//! Crashes at random times, and signals during a join or a leave.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -10,9 +10,9 @@ use crate::common::agent::Kind::Serfling;
 use crate::common::agent::free_port;
 use crate::common::wait_for;
 
-/// Only its snapshot tells it where the other one is.
+/// The restarted node knows its peer's address only from the snapshot.
 #[test]
-fn killed_at_random_moments_a_node_finds_back_by_its_snapshot() {
+fn node_killed_at_random_times_rejoins_from_snapshot() {
     let folder = tempfile::tempdir().unwrap();
     let snapshot = format!("-snapshot={}", folder.path().join("snapshot").display());
     let mut rng = StdRng::seed_from_u64(6);
@@ -38,7 +38,7 @@ fn killed_at_random_moments_a_node_finds_back_by_its_snapshot() {
 }
 
 #[test]
-fn signals_while_it_looks_for_others_and_while_it_leaves() {
+fn signals_are_handled_during_join_and_leave() {
     let nobody = format!("-retry-join=127.0.0.1:{}", free_port());
     for (signal, code) in [
         (Signal::INT, Some(0)),
@@ -52,7 +52,7 @@ fn signals_while_it_looks_for_others_and_while_it_leaves() {
             None => assert!(node.client.members().is_ok()),
         }
     }
-    // A second signal during a leave ends the agent at once.
+    // A second signal during a leave stops the agent immediately.
     let mut nodes = vec![Node::start(Serfling, "a", &[])];
     nodes.push(Node::joining(Serfling, "b", &nodes[0], &[]));
     wait_for_agreement(&mut nodes, 2);

@@ -1,4 +1,5 @@
-//! Reads recorded gossip of real Serf agents and writes it again byte for byte. See `tests/cluster/golden/README.md`.
+//! Golden tests: decodes traffic captured from real Serf agents and re-encodes it byte for byte. See
+//! `tests/cluster/golden/README.md`.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -16,7 +17,7 @@ use serfling::serf::internals::{
     encode_tag_filter,
 };
 
-/// The kinds of messages that were found, to notice an incomplete recording.
+/// The message types encountered, used to detect an incomplete capture.
 type Seen = BTreeSet<String>;
 
 struct Scenario {
@@ -55,7 +56,7 @@ impl Scenario {
     }
 }
 
-/// Returns the recorded nonce.
+/// A fake random number generator that returns the captured nonce.
 struct Replay<'a>(&'a [u8]);
 
 impl TryRng for Replay<'_> {
@@ -127,7 +128,7 @@ fn check_tags(meta: &[u8]) {
     assert_eq!(Tags::from_meta(&again).expect("tags"), tags);
 }
 
-/// Encodes the decoded message and compares it.
+/// Asserts that a message survives a decode and encode round trip.
 macro_rules! again {
     ($type:ident, $bytes:expr) => {{
         let message = $type::decode($bytes).expect("decodes");
@@ -282,7 +283,7 @@ fn assert_seen(seen: &Seen, expected: &[&str]) {
 }
 
 #[test]
-fn agents_without_compression() {
+fn uncompressed_traffic_round_trips() {
     let seen = check(&Scenario::plain(include_str!("golden/plain.hex")));
     assert_seen(
         &seen,
@@ -309,7 +310,7 @@ fn agents_without_compression() {
 }
 
 #[test]
-fn agents_with_compression() {
+fn compressed_traffic_round_trips() {
     let seen = check(&Scenario {
         compress: true,
         ..Scenario::plain(include_str!("golden/compressed.hex"))
@@ -318,7 +319,7 @@ fn agents_with_compression() {
 }
 
 #[test]
-fn agents_with_encryption() {
+fn encrypted_traffic_round_trips() {
     let seen = check(&Scenario {
         compress: true,
         key: Some("AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8="),
@@ -328,7 +329,7 @@ fn agents_with_encryption() {
 }
 
 #[test]
-fn agents_with_encryption_and_without_compression() {
+fn encrypted_uncompressed_traffic_round_trips() {
     let seen = check(&Scenario {
         key: Some("AAECAwQFBgcICQoLDA0ODw=="),
         ..Scenario::plain(include_str!("golden/encrypted-uncompressed.hex"))
@@ -337,13 +338,13 @@ fn agents_with_encryption_and_without_compression() {
 }
 
 #[test]
-fn agents_of_an_old_protocol_say_their_role_only() {
+fn protocol_2_traffic_round_trips() {
     let seen = check(&Scenario::plain(include_str!("golden/protocol-2.hex")));
     assert_seen(&seen, &["Alive", "PushPull, join: true", "Serf Join"]);
 }
 
 #[test]
-fn answers_to_a_peer() {
+fn responses_to_peer_round_trip() {
     let mut seen = check(&Scenario::plain(include_str!("golden/peer.hex")));
     seen.extend(check(&Scenario::plain(include_str!("golden/indirect.hex"))));
     assert_seen(

@@ -1,4 +1,5 @@
-//! With raised limits, events and queries larger than a packet reach nodes of either kind, or the sender gets an error.
+//! With raised size limits, events and queries larger than a packet either reach all Serf and serfling nodes or fail with an
+//! error.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +14,7 @@ use Kind::{Reference, Serfling};
 const LIMITS: &str = r#"{"user_event_size_limit": 9216, "query_size_limit": 200000,
     "encrypt_key": "AQEBAQEBAQEBAQEBAQEBAQ=="}"#;
 
-/// Most nodes are Serf's, which do not pass on such large messages.
+/// Most nodes are Serf agents, which do not rebroadcast messages this large.
 fn cluster() -> Vec<Node> {
     let kinds = [
         Serfling, Reference, Reference, Serfling, Reference, Reference,

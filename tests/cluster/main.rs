@@ -1,4 +1,4 @@
-//! Clusters with Serf's agents and ours.
+//! Integration tests with real clusters of Serf and serfling agents.
 
 #![allow(
     clippy::expect_used,

@@ -1,4 +1,4 @@
-//! Membership: joins, leaves, failures, returns, force-leave, prune, name conflicts.
+//! Membership: joins, leaves, failures, refutation, force-leave, prune and protocol versions.
 
 use rustix::process::Signal;
 use serfling::model::MemberStatus;
@@ -9,7 +9,7 @@ use crate::common::agent::{Kind, free_port};
 use Kind::{Reference, Serfling};
 
 #[test]
-fn a_node_outside_the_allowed_networks_is_told_so() {
+fn join_from_disallowed_network_gets_an_error() {
     // Connections on the loopback interface come from 127.0.0.1.
     let arguments = ["-advertise=127.0.0.2", "-gossip-allowed-cidr=127.0.0.2/32"];
     let mut closed = Node::start(Serfling, "closed", &arguments);
@@ -26,8 +26,8 @@ fn a_node_outside_the_allowed_networks_is_told_so() {
 }
 
 #[test]
-fn five_nodes_agree_on_tags_failures_and_who_left() {
-    // The local profile repeats a message only twice, so it may reach only dead nodes.
+fn five_nodes_agree_on_tags_failures_and_leaves() {
+    // The local profile transmits a broadcast only twice, so it may reach only dead nodes.
     let profile = "-profile=lan";
     let first = Node::start(Reference, "n0", &[profile]);
     let mut nodes = vec![first];
@@ -60,7 +60,8 @@ fn five_nodes_agree_on_tags_failures_and_who_left() {
     // A force-leave reaches every node, and so does a prune.
     nodes[1].client.force_leave("n4", false).unwrap();
     wait_for_status(&mut nodes, "n4", Some(MemberStatus::Left));
-    // Serf's agents spend some of their few transmissions on the dead, and no push/pull tells of a prune. So it may need repeating.
+    // Serf agents waste some of their few transmissions on dead nodes, and push/pull does not carry prunes, so the prune may
+    // need repeating.
     wait_until("n3 is pruned", &mut nodes, |nodes| {
         nodes[0].client.force_leave("n3", true).unwrap();
         let mut nodes = nodes.iter_mut();
@@ -77,9 +78,9 @@ fn five_nodes_agree_on_tags_failures_and_who_left() {
 }
 
 #[test]
-fn a_node_that_was_stopped_refutes() {
+fn suspended_node_refutes_suspicion() {
     for kind in Kind::BOTH {
-        // With these times it does not fail for half a minute.
+        // With this profile, the node is not declared failed for half a minute.
         let a = Node::start(Reference, "a", &[PATIENT]);
         let b = Node::joining(Serfling, "b", &a, &[PATIENT]);
         let c = Node::joining(kind, "c", &a, &[PATIENT]);
@@ -103,7 +104,7 @@ fn a_node_that_was_stopped_refutes() {
 }
 
 #[test]
-fn joins_over_rpc_count_and_complain_alike() {
+fn rpc_join_counts_and_errors_match_serf() {
     let target = Node::start(Reference, "target", &[PATIENT]);
     let nobody = format!("127.0.0.1:{}", free_port());
     let mut answers = Vec::new();
@@ -120,7 +121,7 @@ fn joins_over_rpc_count_and_complain_alike() {
 }
 
 #[test]
-fn every_protocol_version_is_spoken() {
+fn all_protocol_versions_interoperate() {
     for (theirs, ours) in [(2, 2), (3, 3), (4, 4), (5, 2), (2, 5), (4, 5)] {
         let version = |number: u8| format!("-protocol={number}");
         let a = Node::start(Reference, "a", &[&version(theirs), "-tag", "role=web"]);

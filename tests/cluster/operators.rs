@@ -1,4 +1,4 @@
-//! Information for operators of mixed clusters: which nodes are back, missing, have another view, or did not answer.
+//! What operators of mixed clusters are told about nodes that have rejoined, are missing, have failed or did not respond.
 
 use std::time::{Duration, Instant};
 
@@ -11,10 +11,10 @@ use crate::common::cli::{outcome, run};
 
 use Kind::{Reference, Serfling};
 
-/// It fails, is removed, and starts again with its snapshot, so it sends no intent to join. The LAN profile is
-/// necessary, as the local one repeats news too seldom to reach every node.
+/// The node fails, is pruned, and restarts from its snapshot, so it sends no join intent. The LAN profile is required because
+/// the local profile retransmits too little to reach every node.
 #[test]
-fn a_removed_node_that_starts_again_by_its_snapshot_is_a_member_at_once() {
+fn pruned_node_rejoins_promptly_from_snapshot() {
     const LAN: &str = "-profile=lan";
     for kind in [Reference, Serfling] {
         let folder = tempfile::tempdir().unwrap();
@@ -27,7 +27,7 @@ fn a_removed_node_that_starts_again_by_its_snapshot_is_a_member_at_once() {
         let mut nodes = vec![a, b, c, back];
         wait_for_agreement(&mut nodes, 4);
         wait_until("it is all in the snapshot", &mut nodes, |nodes| {
-            // Serf writes its snapshot only when the members' clock advances.
+            // Serf writes its snapshot only when the member clock advances.
             nodes[3].client.force_leave("nobody", false).unwrap();
             let text = std::fs::read_to_string(folder.path().join("snapshot")).unwrap();
             let known = |name: &&str| text.contains(&format!("alive: {name} "));
@@ -53,7 +53,7 @@ fn a_removed_node_that_starts_again_by_its_snapshot_is_a_member_at_once() {
 }
 
 #[test]
-fn nodes_of_the_snapshot_that_are_missing_are_named() {
+fn missing_snapshot_members_are_reported() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("snapshot");
     let a = Node::start(Reference, "a", &[]);
@@ -80,7 +80,7 @@ fn nodes_of_the_snapshot_that_are_missing_are_named() {
     let removed = command(&["force-leave", "-prune", "gone"]);
     assert_eq!(removed, (String::new(), Some(0)));
     assert_eq!(nodes[1].stat("gossip", "snapshot_missing"), 1);
-    // It is not looked for after the next start either.
+    // The pruned node is also removed from the snapshot, so it is not contacted after a restart.
     wait_until("it is forgotten", &mut nodes, |_| {
         let text = std::fs::read_to_string(&path).unwrap();
         text.contains("not-alive: gone\n")
@@ -107,9 +107,9 @@ fn force_leave_succeeds_without_waiting_for_the_failure_detector() {
     wait_for_status(&mut nodes, "crashed", Some(MemberStatus::Leaving));
 }
 
-/// Operators remove a machine first, and switch it off afterwards.
+/// Operators may prune a node first and shut it down afterwards.
 #[test]
-fn a_member_that_is_removed_while_it_runs_never_fails() {
+fn member_pruned_while_running_is_never_reported_failed() {
     for kind in [Reference, Serfling] {
         let a = Node::start(Serfling, "a", &[]);
         let b = Node::joining(Reference, "b", &a, &[]);
@@ -126,7 +126,7 @@ fn a_member_that_is_removed_while_it_runs_never_fails() {
         let witness = nodes.pop().unwrap();
         drop(nodes.pop());
         wait_for_status(&mut nodes, "removed", None);
-        // By the time that a later failure is known, the other one would be too.
+        // Once this later failure has been detected, the pruned node's failure would have been too.
         drop(witness);
         wait_for_status(&mut nodes[..1], "witness", Some(MemberStatus::Failed));
         wait_for_status(&mut nodes, "removed", None);
@@ -135,9 +135,9 @@ fn a_member_that_is_removed_while_it_runs_never_fails() {
     }
 }
 
-/// Nobody has noticed that it had ended, and what it says of itself could refute the removal too.
+/// The crash has not been detected yet, and the restarted node's alive message looks like a refutation of the prune.
 #[test]
-fn an_agent_of_serf_that_is_killed_and_removed_and_starts_again_at_once_is_a_member() {
+fn pruned_serf_agent_rejoins_after_immediate_restart() {
     for joins_itself in [true, false] {
         let a = Node::start(Serfling, "a", &[PATIENT]);
         let b = Node::joining(Serfling, "b", &a, &[PATIENT]);
@@ -149,7 +149,7 @@ fn an_agent_of_serf_that_is_killed_and_removed_and_starts_again_at_once_is_a_mem
         back.agent.signal(Signal::KILL);
         drop(back);
         wait_until("it is removed", &mut nodes, |nodes| {
-            // The first time, its join may not be known everywhere.
+            // The node's join may not have reached every member at the first attempt.
             nodes[1].client.force_leave("back", true).unwrap();
             nodes
                 .iter_mut()
@@ -168,7 +168,7 @@ fn an_agent_of_serf_that_is_killed_and_removed_and_starts_again_at_once_is_a_mem
 }
 
 #[test]
-fn half_of_the_cluster_that_fails_at_once_is_told_as_such() {
+fn mass_failure_is_reported_as_outage() {
     let a = Node::start(Serfling, "a", &[]);
     let kinds = [Serfling, Reference, Reference, Serfling, Reference];
     let others = ["b", "c", "d", "e", "f"];
@@ -202,9 +202,9 @@ fn half_of_the_cluster_that_fails_at_once_is_told_as_such() {
     assert!(errors.starts_with(warning), "{errors}");
 }
 
-/// Serf's own agents are not disturbed by the question, and the others know enough.
+/// Serf agents are not disturbed by the diagnostic query, and the serfling agents have enough evidence.
 #[test]
-fn members_say_why_one_of_either_kind_has_failed() {
+fn why_diagnoses_failed_serf_agent() {
     let a = Node::start(Serfling, "a", &[]);
     let b = Node::joining(Serfling, "b", &a, &[]);
     let c = Node::joining(Reference, "c", &a, &[]);
@@ -213,13 +213,13 @@ fn members_say_why_one_of_either_kind_has_failed() {
     wait_for_agreement(&mut nodes, 4);
     let why =
         |nodes: &[Node], name| outcome(&run(Serfling, nodes[0].agent.rpc_port, &["why", name]));
-    // Answers can get lost, and then the others' names are there too.
+    // Responses can be lost, in which case more names are listed.
     let last = "\nNo report from c, d. Serf agents do not record failure causes, and responses can be lost.\n";
     wait_until("both of ours tell", &mut nodes, |nodes| {
         let (text, code) = why(nodes, "d");
         println!("{text}");
         assert_eq!(code, Some(0));
-        // On a busy machine some trouble with it may be remembered.
+        // On a busy machine, the output may also mention past problems with the node.
         text.starts_with("d is alive. ") && text.ends_with(last)
     });
     drop(nodes.pop());
@@ -238,7 +238,7 @@ fn members_say_why_one_of_either_kind_has_failed() {
 }
 
 #[test]
-fn nodes_that_do_not_answer_a_key_operation_are_named() {
+fn key_operation_lists_unresponsive_nodes() {
     let arguments = ["-encrypt=AQEBAQEBAQEBAQEBAQEBAQ==", PATIENT];
     let a = Node::start(Serfling, "a", &arguments);
     let b = Node::joining(Reference, "b", &a, &arguments);
@@ -267,7 +267,7 @@ fn nodes_that_do_not_answer_a_key_operation_are_named() {
 }
 
 #[test]
-fn refused_gossip_is_counted_by_source_and_reason() {
+fn rejected_gossip_is_counted_by_source_and_reason() {
     let right = "-encrypt=AQEBAQEBAQEBAQEBAQEBAQ==";
     let inside = Node::start(Serfling, "inside", &[right]);
     let mut outside = Node::start(Reference, "outside", &["-encrypt=AgICAgICAgICAgICAgICAg=="]);

@@ -1,4 +1,4 @@
-//! Half-broken paths: a firewall that lets only TCP pass, and a tunnel that drops fragments.
+//! Partially broken network paths: a firewall that allows only TCP, and a tunnel that drops IP fragments.
 
 use std::process::Output;
 
@@ -10,11 +10,11 @@ use Kind::{Reference, Serfling};
 
 const KEY: &str = "-encrypt=AQEBAQEBAQEBAQEBAQEBAQ==";
 
-/// Agents in one network namespace, each with an address of its own. The first is number 1.
+/// Agents in one network namespace, each with its own address. Hosts are numbered from 1.
 struct Hosts {
     namespace: Namespace,
     agents: Vec<AgentInside>,
-    /// Everything before the number of a host.
+    /// The address prefix to which the host number is appended.
     network: &'static str,
 }
 
@@ -54,7 +54,7 @@ impl Hosts {
         self.agents.push(agent);
     }
 
-    /// Runs a command of ours with this host's agent.
+    /// Runs a serfling command against this host's agent.
     fn ask(&self, number: usize, words: &[&str]) -> Output {
         let address = format!("-rpc-addr=127.0.0.{number}:7373");
         let (command, rest) = words.split_first().unwrap();
@@ -86,7 +86,7 @@ fn text(output: &Output) -> String {
 }
 
 #[test]
-fn a_node_that_only_tcp_reaches_gets_and_sends_everything() {
+fn tcp_only_node_sends_and_receives_events_and_queries() {
     for key in [None, Some(KEY)] {
         let mut hosts = Hosts::new("127.0.0.");
         for kind in [Serfling, Serfling, Reference, Serfling] {
@@ -96,7 +96,7 @@ fn a_node_that_only_tcp_reaches_gets_and_sends_everything() {
         for side in ["saddr", "daddr"] {
             hosts.drop(&format!("ip {side} 127.0.0.4 meta l4proto udp"));
         }
-        // Each node notices it with its next probe of the other.
+        // Each node detects the broken path with its next probe of that peer.
         let mut report = String::new();
         wait_for("the broken paths are reported", || {
             let output = hosts.ask(1, &["reachability"]);
@@ -108,7 +108,7 @@ fn a_node_that_only_tcp_reaches_gets_and_sends_everything() {
             let is_reached = report.contains("Successfully contacted all");
             !output.status.success() && paths && is_reached
         });
-        // Serf sends its answer to n4 by UDP only, but others relay it.
+        // Serf sends its response to n4 over UDP only, but other nodes relay it.
         let (hosts, query) = (
             &hosts,
             &["query", "-timeout=8s", "-relay-factor=3", "deploy"],
@@ -120,7 +120,7 @@ fn a_node_that_only_tcp_reaches_gets_and_sends_everything() {
             }
         });
         for number in [1, 3, 4] {
-            // A push/pull would transmit the event too, but without this line.
+            // A push/pull would also deliver the event, but would not produce this log line.
             let name = format!("event-of-n{number}");
             hosts.ask(number, &["event", &name]);
             for agent in &hosts.agents {
@@ -131,7 +131,7 @@ fn a_node_that_only_tcp_reaches_gets_and_sends_everything() {
 }
 
 #[test]
-fn nothing_is_fragmented_in_a_tunnel() {
+fn packets_are_not_fragmented_in_tunnel() {
     let config = r#"{"query_response_size_limit": 9000, "user_event_size_limit": 9000,
         "enable_compression": false}"#;
     let folder = tempfile::tempdir().unwrap();
@@ -139,7 +139,7 @@ fn nothing_is_fragmented_in_a_tunnel() {
     std::fs::write(&config_file, config).unwrap();
     let config = format!("-config-file={}", config_file.display());
     let mut hosts = Hosts::new("fd00::");
-    // WireGuard's.
+    // WireGuard's MTU.
     hosts.namespace.ip("link set lo mtu 1420");
     hosts.drop("exthdr frag exists");
     let handler = "-event-handler=query:long=head -c 5000 /dev/zero | tr '\\0' x";
@@ -148,7 +148,13 @@ fn nothing_is_fragmented_in_a_tunnel() {
     }
     hosts.wait_members();
     // Pipelined events share packets, and fill them.
-    let flood = ["bench", "-duration=60s", "-requests=500", "-depth=64", "event"];
+    let flood = [
+        "bench",
+        "-duration=60s",
+        "-requests=500",
+        "-depth=64",
+        "event",
+    ];
     let flooded = hosts.ask(1, &flood);
     assert!(flooded.status.success(), "{flooded:?}");
     let long = "x".repeat(5000);

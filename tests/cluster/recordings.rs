@@ -1,4 +1,5 @@
-//! What somebody without the key can do with recordings, at an address where a member was before: nothing.
+//! Replay attacks: captured traffic has no effect when it is resent by an attacker without the encryption key, even from a
+//! former member's address.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -19,12 +20,12 @@ use crate::common::agent::{Kind, free_port};
 
 use Kind::{Reference, Serfling};
 
-/// Less than the time between push/pulls.
+/// Shorter than the push/pull interval.
 const PATIENCE: Duration = Duration::from_secs(25);
 const KEY: [u8; 16] = [1; 16];
 const SECOND: [u8; 16] = [2; 16];
 
-/// Seals what members said once.
+/// The envelope that produces the ciphertext that an attacker would have captured.
 fn envelope() -> Envelope {
     Envelope::new(EnvelopeConfig {
         keyring: Some(Keyring::new(Key::new(&KEY).unwrap())),
@@ -36,7 +37,7 @@ fn seal_stream(speaker: StreamEnd, message: &[u8]) -> Vec<u8> {
     envelope().seal_stream(speaker, message, &mut system_random())
 }
 
-/// Sends a recorded user message in a packet.
+/// Replays a captured user message in a packet.
 fn replay(message: &[u8], to: &Node) {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let message = Message::User(message).to_bytes();
@@ -45,7 +46,7 @@ fn replay(message: &[u8], to: &Node) {
     sealed.unwrap();
 }
 
-/// The state of a member from before all events.
+/// A member's push/pull state from before any event was sent.
 fn early_state(members: &[(&str, SocketAddr)]) -> Vec<u8> {
     let (mut state, mut push_pull) = (Vec::new(), Vec::new());
     PushPullMessage::default().encode(&mut state);
@@ -62,7 +63,7 @@ fn early_state(members: &[(&str, SocketAddr)]) -> Vec<u8> {
 }
 
 #[test]
-fn a_recorded_answer_of_a_former_member_makes_no_old_events_new() {
+fn replayed_response_of_former_member_does_not_revive_old_events() {
     let encrypt = format!("-encrypt={}", Key::new(&KEY).unwrap().to_base64());
     for kind in [Serfling, Reference] {
         let mut member = Node::start(kind, "member", &[&encrypt]);
@@ -98,7 +99,7 @@ fn a_recorded_answer_of_a_former_member_makes_no_old_events_new() {
             ..UserEventMessage::default()
         }
         .encode(&mut event);
-        // It hears what is new once it has found the member.
+        // The node delivers new events once it has found the real member.
         let heard = loop {
             replay(&event, &new);
             member.client.user_event("after", &[], false).unwrap();
@@ -112,7 +113,7 @@ fn a_recorded_answer_of_a_former_member_makes_no_old_events_new() {
 }
 
 #[test]
-fn a_recorded_key_operation_changes_no_key_after_all_nodes_have_restarted() {
+fn replayed_key_operation_is_ignored_after_full_restart() {
     let folder = tempfile::tempdir().unwrap();
     let keys = [KEY, SECOND].map(|key| Key::new(&key).unwrap().to_base64());
     let keyring = |name: &str| {
@@ -157,14 +158,14 @@ fn a_recorded_key_operation_changes_no_key_after_all_nodes_have_restarted() {
             .unwrap()
     };
     assert!(list(&mut nodes[0]).iter().all(|(_, count)| *count == 2));
-    // What a member asks now is done.
+    // A fresh request from a member is executed.
     let remove = KeyOperation::Remove(keys[1].clone());
     let (_, error) = nodes[1].client.keys(&remove).unwrap();
     assert_eq!((error, list(&mut nodes[0]).len()), (None, 1));
 }
 
 #[test]
-fn old_events_stay_old_when_all_nodes_restart_with_their_snapshots() {
+fn replayed_events_are_ignored_after_full_restart_with_snapshots() {
     let folder = tempfile::tempdir().unwrap();
     let encrypt = format!("-encrypt={}", Key::new(&KEY).unwrap().to_base64());
     let ports = [(free_port(), free_port()), (free_port(), free_port())];

@@ -1,4 +1,4 @@
-//! Checks that a slow disk, or a slow reader of the log, delays only those who need it.
+//! A slow disk or a slow log reader delays only the requests that depend on it.
 
 use std::fs;
 use std::io::{self, PipeReader, Read};
@@ -16,15 +16,16 @@ use serfling::model::KeyOperation;
 use crate::cluster::{Node, wait_for_agreement};
 use crate::common::agent::{Agent, Kind, Surroundings, free_port};
 use crate::common::raw::{RawClient, map};
-use crate::common::{PATIENCE, folder_in_memory, wait_for};
+use crate::common::{PATIENCE, tempdir_in_memory, wait_for};
 
 use Kind::Serfling;
 
 const OLD_KEY: &str = "AAAAAAAAAAAAAAAAAAAAAA==";
 const NEW_KEY: &str = "AQEBAQEBAQEBAQEBAQEBAQ==";
-/// Time that the disk takes for a sync.
+/// The injected fsync latency.
 const SYNC_TIME: Duration = Duration::from_millis(1500);
-/// Longest wait for everybody else, if the machine itself causes no longer one: who waits for the disk waits far longer.
+/// Maximum latency for unrelated requests, unless the machine itself is slower. A request that waits for the disk takes far
+/// longer.
 const WAIT_MAX: Duration = Duration::from_millis(500);
 /// More events than fit into the pipe and the buffers as log lines.
 const EVENTS: u32 = 2000;
@@ -35,7 +36,7 @@ fn start(name: &str, arguments: &[&str], surroundings: Surroundings<'_>) -> Node
     let arguments = [&[&*node, "-log-level=debug"], arguments].concat();
     let folder = tempfile::tempdir().unwrap();
     let ports = (free_port(), free_port());
-    let agent = Agent::start_among(folder, Serfling, &arguments, surroundings, ports);
+    let agent = Agent::start_in_environment(folder, Serfling, &arguments, surroundings, ports);
     Node::of(name, agent)
 }
 
@@ -74,8 +75,8 @@ fn ask(client: &mut RawClient, stop: &AtomicBool) -> Duration {
 }
 
 #[test]
-fn a_slow_disk_holds_up_only_who_asked_for_something_to_be_kept() {
-    let folder = folder_in_memory();
+fn slow_disk_delays_only_requests_that_persist_data() {
+    let folder = tempdir_in_memory();
     let path = |name: &str| folder.path().join(name);
     let read = |name: &str| fs::read_to_string(path(name)).unwrap();
     fs::write(path("keyring"), format!("[{OLD_KEY:?}]")).unwrap();
@@ -86,7 +87,7 @@ fn a_slow_disk_holds_up_only_who_asked_for_something_to_be_kept() {
         file("snapshot", "snapshot"),
     ];
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    // The wrapper runs as a child of the agent, so that the agent stays this test's child.
+    // `-D` runs strace as a descendant of the agent, so that the agent remains this test's child.
     let slow = format!(
         "inject=fsync,fdatasync:delay_enter={}",
         SYNC_TIME.as_micros()
@@ -119,7 +120,7 @@ fn a_slow_disk_holds_up_only_who_asked_for_something_to_be_kept() {
     nodes[0].client.update_tags(&[("role", "db")], &[]).unwrap();
     assert!(asked.elapsed() >= SYNC_TIME, "the disk is not slow");
     assert_eq!(read("tags"), "{\n  \"role\": \"db\"\n}");
-    // The answer may come too late for the client; only the file matters.
+    // The response may arrive too late for the client; only the file matters.
     let _ = nodes[1].client.keys(&KeyOperation::Install(NEW_KEY.into()));
     wait_for("the key is kept", || read("keyring").contains(NEW_KEY));
     let [waited, machine] = bystanders.map(Bystander::longest_wait);
@@ -129,7 +130,7 @@ fn a_slow_disk_holds_up_only_who_asked_for_something_to_be_kept() {
     );
     wait_for_agreement(&mut nodes, 2);
 
-    // At its end the agent waits for all changes.
+    // On shutdown, the agent waits for all pending writes.
     nodes[0]
         .client
         .update_tags(&[("role", "web")], &[])
@@ -137,7 +138,7 @@ fn a_slow_disk_holds_up_only_who_asked_for_something_to_be_kept() {
     let mut client = nodes[0].agent.client();
     let tags = map([("Tags", map([("role", "last".into())]))]);
     client.send("tags", Some(tags));
-    // When a later request is answered, the earlier one has been read.
+    // A response to a later request shows that the earlier request has been read.
     nodes[0].client.members().unwrap();
     nodes[0].agent.signal(Signal::TERM);
     nodes[0].agent.wait_exit();
@@ -145,7 +146,7 @@ fn a_slow_disk_holds_up_only_who_asked_for_something_to_be_kept() {
     assert!(read("snapshot").contains("alive: peer 127.0.0.1:"));
 }
 
-/// Sends more events than the log has room for, with long names, as it takes about a thousand lines of a kind in a row.
+/// Overflows the log buffer. The event names are long because the log admits only about a thousand similar lines in a row.
 fn send_events(node: &mut Node) {
     for number in 0..EVENTS {
         let name = format!("event-{number:0>400}");
@@ -177,8 +178,8 @@ fn dropped_and_kept(log: &str) -> (u64, u64) {
     (log.lines().filter_map(of).sum(), kept as u64)
 }
 
-/// Checks that a node continues while nobody reads its log, and later reports the missing lines.
-fn bears_a_stalled_log(errors_too: bool) {
+/// Checks that a node keeps working while its log is not read, and later reports the dropped lines.
+fn assert_survives_blocked_log(errors_too: bool) {
     let (mut reader, writer) = io::pipe().unwrap();
     let stderr = errors_too.then(|| Stdio::from(writer.try_clone().unwrap()));
     let surroundings = Surroundings {
@@ -194,7 +195,7 @@ fn bears_a_stalled_log(errors_too: bool) {
     nodes.push(peer);
     wait_for_agreement(&mut nodes, 2);
 
-    // The log is read again. Only gossip wakes the node, as no client sends requests.
+    // Resume reading the log. No client is sending requests, so only gossip wakes the node.
     let log = read_until(&mut reader, " log lines: standard output was blocked\n");
     let (dropped, kept) = dropped_and_kept(&log);
     assert!(dropped > 1000, "{dropped} are missing, {kept} are there");
@@ -207,23 +208,23 @@ fn bears_a_stalled_log(errors_too: bool) {
         .find(|line| !is_whole(line) && !of_the_agent(line));
     assert_eq!(torn, None);
 
-    // The log is no longer read, but the agent must still end.
+    // The agent must exit even though its log is blocked again.
     send_events(&mut nodes[0]);
     nodes[0].agent.signal(Signal::TERM);
     assert!(nodes[0].agent.wait_exit().code().is_some());
 }
 
 #[test]
-fn a_log_that_nobody_reads_holds_nobody_up() {
-    bears_a_stalled_log(false);
+fn blocked_stdout_does_not_stall_agent() {
+    assert_survives_blocked_log(false);
 }
 
 #[test]
-fn neither_does_one_in_the_same_pipe_as_standard_error() {
-    bears_a_stalled_log(true);
+fn blocked_stdout_shared_with_stderr_does_not_stall_agent() {
+    assert_survives_blocked_log(true);
 }
 
-/// The error of an agent that does not start with these arguments.
+/// Returns the output of an agent that refuses to start with these arguments.
 fn refusal(arguments: &[&str]) -> String {
     let mut child = Command::new(Serfling.program())
         .args(["agent", "-bind=127.0.0.1:0", "-rpc-addr=127.0.0.1:0"])
@@ -248,7 +249,7 @@ fn refusal(arguments: &[&str]) -> String {
 }
 
 #[test]
-fn files_that_are_no_files_are_errors_at_once() {
+fn non_regular_files_are_rejected_at_startup() {
     let folder = tempfile::tempdir().unwrap();
     let pipe = folder.path().join("pipe.json");
     make_pipe(&pipe);
@@ -276,7 +277,7 @@ fn make_pipe(path: &Path) {
 }
 
 #[test]
-fn a_configuration_comes_through_a_pipe_and_a_reload_does_not_wait_for_one() {
+fn config_pipe_is_read_at_startup_but_not_on_reload() {
     let config = "{\"tags\": {\"from\": \"pipe\"}}";
     let folder = tempfile::tempdir().unwrap();
     let pipe = folder.path().join("pipe");
@@ -297,13 +298,13 @@ fn a_configuration_comes_through_a_pipe_and_a_reload_does_not_wait_for_one() {
 }
 
 #[test]
-fn whatever_the_mask_says_nobody_else_may_write_the_files() {
-    let folder = folder_in_memory();
+fn state_files_are_owner_writable_only_regardless_of_umask() {
+    let folder = tempdir_in_memory();
     let path = |name: &str| folder.path().join(name);
     let mode = |name: &str| fs::metadata(path(name)).unwrap().permissions().mode() & 0o777;
     fs::write(path("keyring"), format!("[{OLD_KEY:?}]")).unwrap();
     fs::set_permissions(path("keyring"), fs::Permissions::from_mode(0o640)).unwrap();
-    // Files left by a crash or by somebody else.
+    // Files left behind by a crash or planted by another user.
     fs::write(path("keyring.new"), "leftover").unwrap();
     fs::set_permissions(path("keyring.new"), fs::Permissions::from_mode(0o666)).unwrap();
     fs::write(path("elsewhere"), "elsewhere").unwrap();
@@ -331,7 +332,7 @@ fn whatever_the_mask_says_nobody_else_may_write_the_files() {
     assert_eq!(error, None);
     for (name, expected) in [
         ("tags", 0o600),
-        // It was there before.
+        // An existing file keeps its mode.
         ("keyring", 0o640),
         ("snapshot", 0o600),
         ("address", 0o644),
@@ -339,7 +340,7 @@ fn whatever_the_mask_says_nobody_else_may_write_the_files() {
     ] {
         assert_eq!(mode(name), expected, "{name}");
     }
-    // The last line is cut by hand, so that the next start replaces the file.
+    // Truncate the last line, so that the next start rewrites the file.
     node.agent.signal(Signal::KILL);
     node.agent.wait_exit();
     fs::write(path("snapshot"), "alive: torn 127").unwrap();

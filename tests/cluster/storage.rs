@@ -1,8 +1,8 @@
-//! Agents that can't write their files: the disk is full or read-only, files are deleted, or descriptors run out.
+//! Agents that cannot write their files because the disk is full or read-only, files are deleted, or file descriptors run out.
 //!
-//! All faults follow the same story. A node of an encrypted cluster has a snapshot, a tags file and a keyring file when
-//! the fault begins. It must continue to serve, refuse changes that it can't store, and report that. After the fault it
-//! must store everything again, and find the cluster after a restart.
+//! Every fault uses the same scenario. A node in an encrypted cluster has a snapshot, a tags file and a keyring file when the
+//! fault begins. It must keep serving, reject changes that it cannot persist, and log the errors. After the fault, it must
+//! persist everything again and rejoin the cluster after a restart.
 
 use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -23,35 +23,35 @@ use crate::disk::{Disk, Fault};
 
 const OLD_KEY: &str = "AAAAAAAAAAAAAAAAAAAAAA==";
 const NEW_KEY: &str = "AQEBAQEBAQEBAQEBAQEBAQ==";
-/// The agent's limit of descriptors, when they are to run out.
+/// The agent's file descriptor limit in the exhaustion test.
 const DESCRIPTORS: u32 = 48;
 /// How long the agent is observed during the fault.
 const WATCHED: Duration = Duration::from_secs(3);
-/// Longer than it waits before it tries to write a snapshot again.
+/// Longer than the agent's retry interval for snapshot writes.
 const REPAIR: Duration = Duration::from_secs(90);
 
-/// The behaviour of an agent during a fault.
+/// The observed behavior of an agent during and after a fault.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Outcome {
-    /// Its answer to new tags that it can't store.
+    /// The error for a tag change that cannot be persisted.
     tags_refusal: String,
-    /// Whether other nodes got these tags nevertheless.
+    /// Whether the tag change reached other nodes anyway.
     tags_spread: bool,
-    /// Its answer to a key that it can't store, and to the same request again.
+    /// The errors for installing a key that cannot be persisted, and for repeating the request.
     key_refusals: [String; 2],
     /// Files with neither their old nor their new content.
     torn: Vec<&'static str>,
-    /// Warnings and errors in its log during the fault.
+    /// Warnings and errors logged during the fault.
     complaints: Vec<String>,
     /// Whether the snapshot is complete soon after the fault.
     repaired: bool,
-    /// Whether its log, which is on the same disk, reports this.
+    /// Whether the log, which is on the same disk, reports the repair.
     repair_told: bool,
-    /// Whether it stores tags and keys that are set again.
+    /// Whether tags and keys are persisted when set again.
     kept: [bool; 2],
     /// The files after the fault.
     files: Vec<String>,
-    /// Whether it starts with its files and finds the cluster through its snapshot.
+    /// Whether the agent restarts from its files and rejoins using its snapshot.
     found_back: bool,
 }
 
@@ -84,7 +84,7 @@ fn start(disk: &Disk, ports: (u16, u16), fault: Fault) -> Node {
     let file = |flag: &str, name: &str| format!("-{flag}={}", disk.file(name).display());
     let arguments = [
         "-node=b".to_owned(),
-        // It begins the key operations, whose answers may have to wait for the disk.
+        // This node starts the key operations, whose responses may have to wait for the disk.
         PATIENT.to_owned(),
         file("snapshot", "snapshot"),
         file("tags-file", "tags"),
@@ -101,7 +101,7 @@ fn start(disk: &Disk, ports: (u16, u16), fault: Fault) -> Node {
         ..Surroundings::default()
     };
     let folder = tempfile::tempdir_in(disk.root()).unwrap();
-    let agent = Agent::start_among(folder, Serfling, &arguments, surroundings, ports);
+    let agent = Agent::start_in_environment(folder, Serfling, &arguments, surroundings, ports);
     Node::of("b", agent)
 }
 
@@ -121,8 +121,8 @@ fn cluster(disk: &Disk, fault: Fault) -> Vec<Node> {
     nodes
 }
 
-/// Takes a node through a fault.
-fn live_through(fault: Fault) -> Outcome {
+/// Runs the fault scenario and records the outcome.
+fn run_fault_scenario(fault: Fault) -> Outcome {
     let disk = Disk::new(fault);
     let mut nodes = cluster(&disk, fault);
     let mut monitor = Monitor::of(&nodes[1]);
@@ -146,7 +146,7 @@ fn live_through(fault: Fault) -> Outcome {
     disk.end_fault();
     drop(lack);
     outcome.repaired = repaired(&mut nodes, &disk);
-    // The loop reports it after the disk's thread has finished.
+    // The event loop logs the repair only after the disk thread has finished.
     let told = |log: &str| log.contains("Snapshot writes have recovered");
     if outcome.repaired {
         wait_for("the repair is told", || told(&nodes[1].agent.log()));
@@ -162,7 +162,7 @@ fn live_through(fault: Fault) -> Outcome {
     outcome.kept[1] = error.is_none() && disk.read("keyring").contains(NEW_KEY);
     outcome.files = disk.names();
 
-    // It is killed, the other node forgets it, and it must return with only its own files.
+    // Kill and prune the node, so that it must rejoin using only its own files.
     let mut b = nodes.pop().unwrap();
     let ports = b.ports();
     b.agent.signal(Signal::KILL);
@@ -180,7 +180,7 @@ fn live_through(fault: Fault) -> Outcome {
     outcome
 }
 
-/// Begins the fault and waits until it affects the agent. Returns a value that keeps it up.
+/// Starts the fault and waits until it affects the agent. Returns a guard that keeps file descriptors exhausted, if applicable.
 fn begin(disk: &Disk, node: &Node, monitor: &mut Monitor, fault: Fault) -> Option<Lack> {
     let lack = (fault == Fault::NoDescriptors).then(|| Lack::of(node));
     if lack.is_some() {
@@ -192,8 +192,8 @@ fn begin(disk: &Disk, node: &Node, monitor: &mut Monitor, fault: Fault) -> Optio
     lack
 }
 
-/// Causes a lack of descriptors. Clients alone would leave the reserve free, so this lowers the limit to the number of
-/// open descriptors.
+/// Exhausts an agent's file descriptors. Clients alone would leave the reserve untouched, so this lowers the limit to the number
+/// of open descriptors.
 struct Lack {
     pid: Pid,
     before: Rlimit,
@@ -229,7 +229,7 @@ impl Drop for Lack {
     }
 }
 
-/// Sends events for a while, which belong into the snapshot, and checks that the node serves.
+/// Sends events for a while to trigger snapshot writes, and checks that the node keeps serving.
 fn watch(nodes: &mut [Node], monitor: &mut Monitor, outcome: &mut Outcome) {
     let begin = Instant::now();
     let mut sent = nodes[0].stat("serf", "event_time");
@@ -244,7 +244,7 @@ fn watch(nodes: &mut [Node], monitor: &mut Monitor, outcome: &mut Outcome) {
     }
 }
 
-/// Changes tags and keys, which the node can't store.
+/// Changes tags and keys while the node cannot persist them.
 fn change_all(nodes: &mut [Node], disk: &Disk, outcome: &mut Outcome) {
     let old = ["tags", "keyring"].map(|name| disk.read(name));
     let tags = nodes[1].client.update_tags(&[("role", "unkept")], &[]);
@@ -299,16 +299,16 @@ fn repaired(nodes: &mut [Node], disk: &Disk) -> bool {
     }
 }
 
-/// Checks the behaviour of an agent. Its errors must contain the system's words for the fault.
+/// Checks an agent's behavior under a fault. Its errors must contain the OS error text `words`.
 fn bears(fault: Fault, words: &str, files: &[&str]) {
-    let mut outcome = live_through(fault);
+    let mut outcome = run_fault_scenario(fault);
     let complaints = std::mem::take(&mut outcome.complaints);
     println!("{outcome:#?}, {complaints:#?}");
     let told = |what: &str| {
         let is_it = |line: &&String| line.contains(what) && line.contains(words);
         complaints.iter().filter(is_it).count()
     };
-    // An append and its repair, then nothing until the next attempt.
+    // One failed append and one failed repair, then nothing until the next retry.
     assert!(
         (1..=2).contains(&told("Failed to update snapshot")),
         "the snapshot"
@@ -337,32 +337,32 @@ fn bears(fault: Fault, words: &str, files: &[&str]) {
 const ALL_FILES: [&str; 3] = ["keyring", "snapshot", "tags"];
 
 #[test]
-fn a_full_disk_is_borne() {
-    with_own_mounts("storage::a_full_disk_is_borne", || {
+fn agent_survives_full_disk() {
+    with_own_mounts("storage::agent_survives_full_disk", || {
         bears(Fault::Full, "No space left on device", &ALL_FILES);
     });
 }
 
 #[test]
-fn a_disk_that_becomes_read_only_is_borne() {
-    with_own_mounts("storage::a_disk_that_becomes_read_only_is_borne", || {
+fn agent_survives_read_only_disk() {
+    with_own_mounts("storage::agent_survives_read_only_disk", || {
         bears(Fault::ReadOnly, "Read-only file system", &ALL_FILES);
     });
 }
 
 #[test]
-fn a_folder_that_vanishes_is_borne() {
+fn agent_survives_deleted_data_directory() {
     bears(Fault::Vanished, "No such file or directory", &ALL_FILES);
 }
 
 #[test]
-fn a_lack_of_descriptors_is_borne() {
+fn agent_survives_file_descriptor_exhaustion() {
     bears(Fault::NoDescriptors, "Too many open files", &ALL_FILES);
 }
 
 #[test]
-fn a_restart_on_a_full_disk_finds_back() {
-    with_own_mounts("storage::a_restart_on_a_full_disk_finds_back", || {
+fn agent_restarted_on_full_disk_rejoins() {
+    with_own_mounts("storage::agent_restarted_on_full_disk_rejoins", || {
         let disk = Disk::new(Fault::Full);
         let mut nodes = cluster(&disk, Fault::Full);
         disk.begin_fault();
@@ -370,7 +370,7 @@ fn a_restart_on_a_full_disk_finds_back() {
         let ports = b.ports();
         b.agent.signal(Signal::KILL);
         b.agent.wait_exit();
-        // The fault cut a line, which was completed later.
+        // Recreate a line that the fault truncated, because the agent may have completed it since.
         std::fs::remove_file(disk.root().join("ballast")).unwrap();
         let snapshot = disk.read("snapshot") + "event-cl";
         std::fs::write(disk.file("snapshot"), snapshot).unwrap();
@@ -388,8 +388,8 @@ fn a_restart_on_a_full_disk_finds_back() {
 }
 
 #[test]
-fn an_agent_that_can_t_begin_for_its_files_says_why_and_leaves_nothing() {
-    let name = "storage::an_agent_that_can_t_begin_for_its_files_says_why_and_leaves_nothing";
+fn startup_on_full_disk_reports_error_and_leaves_no_files() {
+    let name = "storage::startup_on_full_disk_reports_error_and_leaves_no_files";
     with_own_mounts(name, || {
         let disk = Disk::new(Fault::Full);
         std::fs::write(disk.file("snapshot"), "alive: a 127.0.0.1:1\n").unwrap();

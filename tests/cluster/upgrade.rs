@@ -1,5 +1,5 @@
-//! Follows docs/upgrade.md: replaces the nodes of a cluster one after the other, from Serf to ours and back, while events
-//! are sent, two in a row.
+//! Performs the rolling upgrade from `docs/upgrade.md`, from Serf to serfling and back, while events are sent in back-to-back
+//! pairs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -12,24 +12,25 @@ use crate::common::agent::{Agent, Kind, free_port};
 use rustix::process::Signal;
 use serfling::client::{Client, Options};
 
-/// Number of nodes in the usual test.
+/// Number of nodes in the default test.
 const NODES: usize = 10;
 const EVERY: Duration = Duration::from_millis(200);
-/// Time limit for anything. Now and then Serf's gossip misses a node, which gets the event with a push/pull. Its agent makes the first
-/// one up to a minute after its start, and then one in 30 seconds, perhaps with a node that has just started and lacks the event too.
+/// Timeout for any wait. Serf's gossip occasionally misses a node, which then gets the event by push/pull. A Serf agent runs its
+/// first push/pull up to a minute after startup and then every 30 seconds, possibly with a newly started node that also lacks
+/// the event.
 const PATIENCE: Duration = Duration::from_secs(180);
-/// Most events that are sent while earlier ones may still be missing somewhere. A push/pull has only those of the last 512 times.
+/// Maximum number of events in flight. A push/pull carries only the events of the last 512 Lamport times.
 const AHEAD_MAX: usize = 200;
 
-/// At most one pair of events in so many may arrive in reverse order anywhere: what the first node reverses, all others hear so.
+/// At most one in this many event pairs may be reordered anywhere. A reordering at the first hop propagates to all other nodes.
 const REVERSED_ONE_IN: usize = 10;
 
-/// A node, whichever agent runs it.
+/// A node's identity and files, which persist when its agent is replaced.
 struct Place {
     name: String,
     ports: (u16, u16),
     folder: tempfile::TempDir,
-    /// The output of its former agents.
+    /// The logs of the node's previous agents.
     before: Vec<(Kind, String)>,
     agent: Option<Agent>,
 }
@@ -68,7 +69,7 @@ impl Place {
         self.before.push((agent.kind, agent.log()));
     }
 
-    /// The members that it has taken for failed. They only started again.
+    /// Log lines that report a failed member. All are false positives, because members only restart.
     fn failed(&self) -> Vec<String> {
         let logs = self.logs().into_iter();
         let lines = logs.flat_map(|(_, log)| {
@@ -78,13 +79,13 @@ impl Place {
         lines.collect()
     }
 
-    /// The output of all its agents, one after the other.
+    /// The logs of all the node's agents, oldest first.
     fn logs(&self) -> Vec<(Kind, String)> {
         let now = self.agent.as_ref().map(|agent| (agent.kind, agent.log()));
         self.before.iter().cloned().chain(now).collect()
     }
 
-    /// The events that it has reported, in their order, each with the kind of the agent that did.
+    /// The delivered events in order, each with the implementation that delivered it.
     fn reports(&self) -> Vec<(String, Kind)> {
         let mut reports = Vec::new();
         for (kind, log) in self.logs() {
@@ -97,7 +98,7 @@ impl Place {
         reports
     }
 
-    /// The events that it has reported, each with the kinds of the agents that did.
+    /// For each delivered event, the implementations that delivered it.
     fn heard(&self) -> BTreeMap<String, Vec<Kind>> {
         let mut heard: BTreeMap<String, Vec<Kind>> = BTreeMap::new();
         for (event, kind) in self.reports() {
@@ -106,7 +107,7 @@ impl Place {
         heard
     }
 
-    /// The pairs of events that it has reported in reverse order.
+    /// The event pairs that were delivered in reverse order.
     fn reversed(&self) -> Vec<String> {
         let reports = self.reports();
         let place = |event: &str| reports.iter().position(|(report, _)| report == event);
@@ -132,7 +133,7 @@ type SentEvent = (String, Option<usize>);
 #[derive(Default)]
 struct Sent {
     events: Vec<SentEvent>,
-    /// So many of the first have reached all nodes.
+    /// Number of leading `events` that have reached all nodes.
     arrived: usize,
     replacing: Option<usize>,
 }
@@ -174,7 +175,7 @@ impl Load {
         self.sent.lock().unwrap().events.clone()
     }
 
-    /// Waits until the first events, which are these, have reached all nodes.
+    /// Waits until `events`, a prefix of all sent events, has reached every node.
     fn wait_arrived(&self, places: &[Place], events: &[SentEvent]) {
         wait_heard(places, events);
         self.sent.lock().unwrap().arrived = events.len();
@@ -198,7 +199,7 @@ fn wait_until(what: &str, places: &[Place], mut holds: impl FnMut() -> bool) {
     });
 }
 
-/// Waits as long as there is a complaint.
+/// Waits until `complaint` returns `None`.
 fn wait_while(places: &[Place], mut complaint: impl FnMut() -> Option<String>) {
     let deadline = Instant::now() + PATIENCE;
     while let Some(complaint) = complaint() {
@@ -241,7 +242,7 @@ fn view_function() -> String {
     text[start..start + end].to_owned()
 }
 
-/// The members in the form of the document's `view`, from a program of this kind.
+/// The output of the document's `view` function, using the given implementation's CLI.
 fn view(kind: Kind, rpc_port: u16) -> String {
     let script = format!("{}\nview {}", view_function(), kind.program());
     let output = Command::new("sh")
@@ -254,7 +255,7 @@ fn view(kind: Kind, rpc_port: u16) -> String {
 }
 
 #[test]
-fn ten_nodes_are_replaced_one_by_one_there_and_back_under_load() {
+fn rolling_replacement_and_rollback_under_load() {
     let there_and_back = [
         (Kind::Reference, Kind::Serfling),
         (Kind::Serfling, Kind::Reference),
@@ -262,9 +263,9 @@ fn ten_nodes_are_replaced_one_by_one_there_and_back_under_load() {
     replace_all(NODES, &there_and_back);
 }
 
-/// Serf's agents replace themselves, for comparison.
+/// A baseline in which Serf agents are replaced by Serf agents.
 #[test]
-#[ignore = "takes minutes, and tells about Serf"]
+#[ignore = "takes minutes and tests only Serf"]
 fn twelve_nodes_of_serf_are_replaced_by_serf() {
     replace_all(12, &[(Kind::Reference, Kind::Reference)]);
 }
@@ -277,7 +278,7 @@ fn twelve_nodes_are_replaced_three_times_under_load() {
     }
 }
 
-/// Starts so many agents of the first kind, and replaces them in these steps.
+/// Starts `count` Serf agents and performs one rolling replacement per step.
 fn replace_all(count: usize, steps: &[(Kind, Kind)]) {
     let mut places: Vec<Place> = (0..count).map(Place::new).collect();
     let first = places[0].ports.1;
@@ -298,7 +299,7 @@ fn replace_all(count: usize, steps: &[(Kind, Kind)]) {
             let before = view(from, port);
             assert_eq!(before.matches(" alive ").count(), count, "{before}");
             assert!(before.contains(" az=1b,dc=east,role=web"), "{before}");
-            // An event may overtake an earlier one, which a node that starts again then takes for old.
+            // An event may overtake an earlier event, which a restarted node would then discard as old.
             load.replace(Some(number));
             load.wait_arrived(&places, &load.events());
             places[number].stop();
@@ -314,7 +315,8 @@ fn replace_all(count: usize, steps: &[(Kind, Kind)]) {
                 view.lines()
                     .any(|line| line.starts_with(&alive) && line.contains(" alive "))
             });
-            // A node that lacks an event which the old agent has heard may give its own an earlier time, and that counts as old too.
+            // A node that lacks an event seen by the old agent may assign its own event an earlier Lamport time, which would
+            // also be discarded as old.
             load.wait_arrived(&places, &before_the_end);
             load.replace(None);
         }
@@ -340,7 +342,7 @@ fn replace_all(count: usize, steps: &[(Kind, Kind)]) {
     });
     assert!(events.len() > 2 * count);
     wait_heard(&places, &events);
-    // Serf itself reverses some on a busy machine: it handles what has come, while the packet is still being read.
+    // On a busy machine, Serf itself reorders some events, because it handles messages while it is still parsing their packet.
     let reversed: BTreeSet<String> = places.iter().flat_map(Place::reversed).collect();
     let pairs = events.len() / 2;
     println!("{reversed:?} of {pairs} pairs of events were reversed");
@@ -349,7 +351,7 @@ fn replace_all(count: usize, steps: &[(Kind, Kind)]) {
         "{reversed:?} of {pairs}"
     );
     for place in &places {
-        // Serf takes a quarter of a second at its end to note what it has heard, which may be too short.
+        // At shutdown, Serf allows only a quarter of a second for flushing its snapshot, which may be too short.
         let again = |(_, by): &(String, Vec<Kind>)| by.len() > 1 && by[0] == Kind::Serfling;
         let twice: Vec<_> = place.heard().into_iter().filter(again).collect();
         assert!(twice.is_empty(), "{} heard {twice:?}", place.name);

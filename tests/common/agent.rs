@@ -1,4 +1,4 @@
-//! Agents as child processes: Serf and our own, with the same arguments.
+//! Runs Serf and serfling agents as child processes, with the same arguments.
 
 use std::fs::File;
 use std::path::Path;
@@ -14,7 +14,7 @@ pub(crate) use super::ports::free_port;
 use super::raw::RawClient;
 use super::{Killed, needs, wait_for};
 
-/// The program to run.
+/// The implementation to run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Reference,
@@ -24,9 +24,9 @@ pub enum Kind {
 impl Kind {
     pub const BOTH: [Self; 2] = [Self::Reference, Self::Serfling];
 
-    /// The program's path. `SERFLING_TEST_PROGRAM` selects another build of ours, for comparisons.
+    /// The path of the binary. `SERFLING_TEST_PROGRAM` selects another serfling build, for comparisons.
     pub fn program(self) -> &'static str {
-        // After a panic it is tried again, so that every test names the program that is missing.
+        // `OnceLock` retries after a panic, so every test reports the missing binary.
         static THEIRS: OnceLock<String> = OnceLock::new();
         static OURS: LazyLock<String> = LazyLock::new(|| {
             std::env::var("SERFLING_TEST_PROGRAM")
@@ -59,17 +59,17 @@ pub struct Agent {
 pub struct Surroundings<'a> {
     /// The text of a configuration file.
     pub config: Option<&'a str>,
-    /// Shell commands to run before.
+    /// Shell commands to run before the agent starts.
     pub shell: &'a str,
-    /// A program that runs the agent within its own process.
+    /// A wrapper command that runs the agent in the wrapper's own process.
     pub wrapper: &'a [&'a str],
-    /// The destination of its standard output, if that is not the log file.
+    /// The destination of standard output. Defaults to the log file.
     pub stdout: Option<Stdio>,
     pub stderr: Option<Stdio>,
 }
 
 impl Agent {
-    /// Starts an agent named `n1` and waits until it answers.
+    /// Starts an agent named `n1` and waits until it responds.
     pub fn start(kind: Kind, arguments: &[&str]) -> Self {
         Self::start_with(kind, arguments, None)
     }
@@ -81,10 +81,10 @@ impl Agent {
             ..Surroundings::default()
         };
         let ports = (free_port(), free_port());
-        Self::start_among(new_folder(), kind, arguments, surroundings, ports)
+        Self::start_in_environment(new_folder(), kind, arguments, surroundings, ports)
     }
 
-    /// Starts an agent with a configuration file and a limit of descriptors.
+    /// Starts an agent with a configuration file and a file descriptor limit.
     pub fn start_limited(arguments: &[&str], config: Option<&str>, descriptors: u32) -> Self {
         let surroundings = Surroundings {
             config,
@@ -92,35 +92,35 @@ impl Agent {
             ..Surroundings::default()
         };
         let ports = (free_port(), free_port());
-        Self::start_among(new_folder(), Kind::Serfling, arguments, surroundings, ports)
+        Self::start_in_environment(new_folder(), Kind::Serfling, arguments, surroundings, ports)
     }
 
-    /// Starts an agent whose RPC and gossip ports are known.
+    /// Starts an agent on the given RPC and gossip ports.
     pub fn start_at(kind: Kind, arguments: &[&str], ports: (u16, u16)) -> Self {
         let surroundings = Surroundings::default();
-        Self::start_among(new_folder(), kind, arguments, surroundings, ports)
+        Self::start_in_environment(new_folder(), kind, arguments, surroundings, ports)
     }
 
     /// Starts an agent without waiting for it.
     pub fn spawn_at(kind: Kind, arguments: &[&str], ports: (u16, u16)) -> Self {
         let surroundings = Surroundings::default();
-        Self::spawn_among(new_folder(), kind, arguments, surroundings, ports)
+        Self::spawn_in_environment(new_folder(), kind, arguments, surroundings, ports)
     }
 
-    /// Starts an agent in this environment, with its log in this folder, and waits until it answers.
-    pub fn start_among(
+    /// Starts an agent in the given environment, logging to `folder`, and waits until it responds.
+    pub fn start_in_environment(
         folder: tempfile::TempDir,
         kind: Kind,
         arguments: &[&str],
         surroundings: Surroundings<'_>,
         ports: (u16, u16),
     ) -> Self {
-        let mut agent = Self::spawn_among(folder, kind, arguments, surroundings, ports);
+        let mut agent = Self::spawn_in_environment(folder, kind, arguments, surroundings, ports);
         agent.wait_ready();
         agent
     }
 
-    fn spawn_among(
+    fn spawn_in_environment(
         folder: tempfile::TempDir,
         kind: Kind,
         arguments: &[&str],
@@ -162,9 +162,9 @@ impl Agent {
         }
     }
 
-    /// Waits until the agent answers.
+    /// Waits until the agent completes an RPC handshake.
     fn wait_ready(&mut self) {
-        wait_for("the agent answers", || {
+        wait_for("the agent responds", || {
             if let Some(status) = self.child.try_wait().expect("a status") {
                 panic!(
                     "{} ended with {status}. It said:\n{}",
@@ -176,12 +176,12 @@ impl Agent {
         });
     }
 
-    /// Starts an agent with this name and the tag `role=web`, which joins another.
+    /// Starts an agent with the tag `role=web` and joins it to `to`.
     pub fn join(kind: Kind, to: &Self, name: &str) -> Self {
         Self::join_with(kind, to, name, &["-tag=role=web"])
     }
 
-    /// Starts an agent with this name and these arguments, which joins another. Waits until the other knows it.
+    /// Starts an agent with the given arguments and waits until `to` lists it as a member.
     pub fn join_with(kind: Kind, to: &Self, name: &str, arguments: &[&str]) -> Self {
         // In the local profile an attempt may take a second.
         let join = format!("-retry-join=127.0.0.1:{}", to.gossip_port);
@@ -196,17 +196,17 @@ impl Agent {
         agent
     }
 
-    /// The agent's whole output.
+    /// The agent's complete output.
     pub fn log(&self) -> String {
         read_log(self.kind, self.child.id(), &self.folder.path().join("log"))
     }
 
-    /// The folder with its files.
+    /// The directory that holds the agent's files.
     pub fn folder(&self) -> &Path {
         self.folder.path()
     }
 
-    /// A client of the library.
+    /// Connects the library's RPC client.
     pub fn connect(&self) -> Client {
         let address = format!("127.0.0.1:{}", self.rpc_port).parse();
         Client::connect(&Options::new(address.expect("an address"))).expect("it connects")
@@ -223,17 +223,17 @@ impl Agent {
         self::signal(self.child.id(), signal);
     }
 
-    /// Waits for the agent's end.
+    /// Waits for the agent to exit.
     pub fn wait_exit(&mut self) -> ExitStatus {
         let mut status = None;
-        wait_for("the agent ends", || {
+        wait_for("the agent exits", || {
             status = self.child.try_wait().expect("a status");
             status.is_some()
         });
-        status.expect("it has ended")
+        status.expect("the agent has exited")
     }
 
-    /// A number of `/proc/PID/status`, in KiB.
+    /// A field of `/proc/PID/status`, in KiB.
     pub fn status_kib(&self, key: &str) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id()))
             .expect("a status file");
@@ -247,7 +247,7 @@ impl Agent {
             .expect("a number")
     }
 
-    /// Processor time used so far, in clock ticks (a hundredth of a second).
+    /// CPU time used so far, in clock ticks (10 ms).
     pub fn cpu_ticks(&self) -> u64 {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id()))
             .expect("a stat file");
@@ -262,9 +262,9 @@ impl Agent {
     }
 }
 
-/// Reads an agent's log once it contains all that the agent has said so far: one of its threads writes files.
+/// Reads an agent's log after waiting for its log thread to flush pending output.
 pub(crate) fn read_log(kind: Kind, process: u32, path: &Path) -> String {
-    /// A disk may hang.
+    /// Bounds the wait, because the disk may hang.
     const CHECKS_MAX: usize = 1000;
     let threads = || {
         std::fs::read_dir(format!("/proc/{process}/task"))
@@ -274,7 +274,7 @@ pub(crate) fn read_log(kind: Kind, process: u32, path: &Path) -> String {
     let is_writing = |thread: std::io::Result<std::fs::DirEntry>| {
         let stat = thread.and_then(|thread| std::fs::read_to_string(thread.path().join("stat")));
         let stat = stat.unwrap_or_default();
-        // A thread that has just begun has the name of the first, whose number is that of the process.
+        // A newly spawned thread still has the name of the main thread, whose ID is the process ID.
         let may_write = stat.contains(" (log) ")
             || stat.contains(" (serfling) ") && !stat.starts_with(&format!("{process} "));
         may_write && !stat.contains(") S ")
@@ -288,15 +288,15 @@ pub(crate) fn read_log(kind: Kind, process: u32, path: &Path) -> String {
     let bytes = std::fs::read(path).unwrap_or_default();
     let log = String::from_utf8_lossy(&bytes);
     match kind {
-        Kind::Reference => with_lines_apart(&log),
+        Kind::Reference => split_interleaved_lines(&log),
         Kind::Serfling => log.into_owned(),
     }
 }
 
-/// Serf's log with each entry on its own line. Its agent writes an entry and the line break separately, and another thread may write
-/// between the two.
-pub(crate) fn with_lines_apart(log: &str) -> String {
-    /// How an entry begins: with the year, or as a message for the operator.
+/// Puts each entry of Serf's log on its own line. The Serf agent writes an entry and its newline separately, so another thread's
+/// output may land in between.
+pub(crate) fn split_interleaved_lines(log: &str) -> String {
+    /// An entry starts with either the year or the prefix of an operator message.
     const BEGINNINGS: [&str; 2] = ["    20", "==> "];
     let starts = BEGINNINGS.iter().flat_map(|text| log.match_indices(text));
     let starts = starts.map(|(at, _)| at);
@@ -313,8 +313,8 @@ fn new_folder() -> tempfile::TempDir {
     tempfile::tempdir().expect("a folder")
 }
 
-/// Sends a signal to a process that this one has started. With `STOP`, it returns when the process has stopped: on a busy machine,
-/// other threads of Serf's agent go on answering until the one that gets the signal has its turn.
+/// Sends a signal to a child process. For `STOP`, waits until the process has stopped: on a busy machine, the Serf agent's other
+/// threads keep responding until the signaled thread is scheduled.
 pub(crate) fn signal(process: u32, signal: Signal) {
     let pid = i32::try_from(process).ok().and_then(Pid::from_raw);
     let pid = pid.expect("a process number");

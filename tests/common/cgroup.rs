@@ -1,4 +1,4 @@
-//! Hard memory limits for agents, where the machine lets a test create cgroups.
+//! Hard memory limits for agents, on hosts that allow tests to create cgroups.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -56,7 +56,7 @@ impl MemoryCgroup {
 }
 
 impl Drop for MemoryCgroup {
-    /// Kills what the agent has left behind, such as event handlers, because only an empty cgroup can be removed.
+    /// Kills leftover processes, such as event handlers, because only an empty cgroup can be removed.
     fn drop(&mut self) {
         let deadline = Instant::now() + Duration::from_secs(10);
         while fs::remove_dir(&self.directory).is_err() && Instant::now() < deadline {

@@ -1,10 +1,10 @@
-//! Runs command lines of either program.
+//! Runs CLI commands of Serf or serfling.
 
 use std::process::{Command, Output, Stdio};
 
 use super::agent::Kind;
 
-/// Runs a command line. The environment contains the agent's address.
+/// Runs a command with the agent's address in `SERF_RPC_ADDR`.
 pub fn run(kind: Kind, port: u16, arguments: &[&str]) -> Output {
     Command::new(kind.program())
         .args(arguments)

@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 
-/// The pipe, with a thread that reads it.
+/// A named pipe with a reader thread.
 pub struct Fifo {
     folder: tempfile::TempDir,
     lines: Receiver<(Instant, String)>,
-    /// This end is open for reading and writing, so that the pipe always has both.
+    /// Open for reading and writing, so that the pipe always has a reader and a writer.
     end: File,
 }
 
@@ -27,7 +27,7 @@ impl Fifo {
         std::thread::spawn(move || {
             for line in BufReader::new(reader).lines() {
                 let line = line.expect("text");
-                // Only this process writes an empty line, at the end.
+                // An empty line is the stop signal sent by `drop`.
                 if line.is_empty() || sender.send((Instant::now(), line)).is_err() {
                     return;
                 }
@@ -40,7 +40,7 @@ impl Fifo {
         self.folder.path().join("pipe")
     }
 
-    /// An event handler with this filter that writes this word when it has finished.
+    /// The flag for an event handler that matches `filter` and writes `word` to the pipe.
     pub fn handler(&self, filter: &str, word: &str) -> String {
         let path = self.path();
         format!("-event-handler={filter}=echo {word} > {}", path.display())

@@ -1,4 +1,4 @@
-//! A server that speaks the RPC protocol and sends whatever a test wants.
+//! A mock RPC server whose responses are scripted by the test.
 
 use std::io::Write;
 use std::net::{TcpListener, TcpStream};
@@ -10,10 +10,10 @@ use super::raw::{encode, field, map, number, text};
 /// Commands whose requests have no body.
 const WITHOUT_BODY: [&str; 4] = ["members", "stats", "leave", "list-keys"];
 
-/// Sends the answer to a request with this command and Seq.
+/// Sends the response to a request, given its command and Seq.
 pub type Answer = dyn Fn(&str, u64, &mut TcpStream) + Send + Sync;
 
-/// Serves until the test ends, with a thread for each client. It answers handshakes correctly. Returns the port.
+/// Serves each client on its own thread until the test exits, and returns the port. Handshakes always succeed.
 pub fn serve(answer: impl Fn(&str, u64, &mut TcpStream) + Send + Sync + 'static) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = listener.local_addr().expect("an address").port();

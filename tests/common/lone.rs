@@ -1,4 +1,4 @@
-//! A node without a network, for tests and benches.
+//! A standalone node without a network, for tests and benchmarks.
 
 use std::time::Instant;
 

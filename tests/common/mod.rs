@@ -1,8 +1,8 @@
-//! Helpers of the integration tests: agents of either kind as child processes, and a raw RPC client.
+//! Helpers for the integration tests: Serf and serfling agents as child processes, and a raw RPC client.
 #![allow(
     dead_code,
     unreachable_pub,
-    reason = "each test program uses a part of it"
+    reason = "each test binary uses only some of the helpers"
 )]
 
 pub mod agent;
@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 
 use serfling::client::{Client, QueryReply, Subscription};
 
-/// Time limit for anything in a test: far longer than it takes, as the machine may be busy with other things.
+/// Timeout for any wait in a test. It is generous because the machine may be under load.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Waits until `condition` holds.
@@ -38,25 +38,25 @@ pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// All replies to a query, up to its end.
+/// Collects all replies until the query completes.
 pub fn replies(client: &mut Client, query: &Subscription<QueryReply>) -> Vec<QueryReply> {
     let mut replies = Vec::new();
     while replies.last() != Some(&QueryReply::Done) {
         let reply = client.next(query, Some(PATIENCE)).expect("a reply");
         replies.push(reply.expect("the query is done in time"));
-        // At the deadline Serf may report acks and answers from nobody.
+        // At the deadline, Serf may report acks and responses with an empty sender.
         replies.pop_if(|reply| reply.from() == Some(""));
     }
     replies
 }
 
-/// A folder in memory if the system has such: a busy disk may take many seconds to sync a file.
-pub fn folder_in_memory() -> tempfile::TempDir {
+/// A temporary directory, on tmpfs if available, because fsync can take many seconds on a busy disk.
+pub fn tempdir_in_memory() -> tempfile::TempDir {
     let folder = tempfile::tempdir_in("/dev/shm");
     folder.or_else(|_| tempfile::tempdir()).expect("a folder")
 }
 
-/// A process that ends with its test.
+/// A child process that is killed on drop.
 pub struct Killed(pub Child);
 
 impl Deref for Killed {
@@ -80,7 +80,7 @@ impl Drop for Killed {
     }
 }
 
-/// A process that ends together with its background processes. It is started in a process group of its own.
+/// A child process whose entire process group is killed on drop. It must be started in its own group.
 pub struct Group(pub Child);
 
 impl Drop for Group {

@@ -1,14 +1,14 @@
-//! Private mounts, for root or with unprivileged user namespaces.
+//! Private mount namespaces. Requires root or unprivileged user namespaces.
 
 use std::path::Path;
 use std::process::Command;
 
 use super::needs;
 
-/// Set in the process that has its own mounts.
+/// Set in the child process that runs inside the mount namespace.
 const INSIDE: &str = "SERFLING_TEST_OWN_MOUNTS";
 
-/// Runs the test with this name in a process with its own mounts, which disappear with the process.
+/// Re-runs the named test in a child process with its own mount namespace, so that its mounts disappear on exit.
 pub fn with_own_mounts(name: &str, test: impl FnOnce()) {
     if std::env::var_os(INSIDE).is_some() {
         return test();
@@ -27,7 +27,7 @@ pub fn with_own_mounts(name: &str, test: impl FnOnce()) {
     assert!(said.contains("1 passed"), "no test has the name {name}");
 }
 
-/// A disk of some KiB in memory.
+/// Mounts a tmpfs of `kib` KiB.
 pub fn mount_disk(at: &Path, kib: u32) {
     let options = format!("size={kib}k,mode=700");
     run(Command::new("mount")
@@ -35,12 +35,12 @@ pub fn mount_disk(at: &Path, kib: u32) {
         .arg(at));
 }
 
-/// Shows a file at another path, over the file that is there.
+/// Bind-mounts `file` over the existing file at `at`.
 pub fn mount_file(file: &Path, at: &Path) {
     run(Command::new("mount").arg("--bind").args([file, at]));
 }
 
-/// Makes a folder read-only until it is unmounted. Files that are open for writing stay writable.
+/// Makes a directory read-only until it is unmounted. Files that are already open for writing stay writable.
 pub fn make_read_only(folder: &Path) {
     run(Command::new("mount").arg("--bind").args([folder, folder]));
     run(Command::new("mount")
@@ -48,7 +48,7 @@ pub fn make_read_only(folder: &Path) {
         .arg(folder));
 }
 
-/// Undoes the last mount on this folder.
+/// Removes the most recent mount on a directory.
 pub fn unmount(folder: &Path) {
     run(Command::new("umount").arg(folder));
 }

@@ -1,5 +1,5 @@
-//! Private network namespaces, for root or with unprivileged user namespaces. They need util-linux and iproute2, and
-//! disappear with the process that holds them.
+//! Private network namespaces, each kept alive by a holder process. Requires util-linux, iproute2, and either root or
+//! unprivileged user namespaces.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ pub struct Namespace {
     holder: Killed,
 }
 
-/// What `nsenter` needs to enter the user namespace of a namespace's holder, unless this is root.
+/// The `nsenter` flags for entering the holder's user namespace. Root needs none.
 fn as_holder() -> &'static [&'static str] {
     if rustix::process::geteuid().is_root() {
         &[]
@@ -53,12 +53,12 @@ impl Namespace {
         namespace
     }
 
-    /// The ID of the process that holds it.
+    /// The ID of the holder process.
     pub fn id(&self) -> u32 {
         self.holder.id()
     }
 
-    /// A command inside. `nsenter` turns into the command and keeps the process ID.
+    /// Builds a command that runs in the namespace. `nsenter` execs the command, so the process ID is preserved.
     pub fn command(&self, words: &[&str]) -> Command {
         let mut command = needs::command(&["nsenter", "--net", "--target", &self.id().to_string()]);
         command.args(as_holder());
@@ -66,7 +66,7 @@ impl Namespace {
         command
     }
 
-    /// Runs a command inside, which must succeed. Returns its output.
+    /// Runs a command in the namespace, asserts success, and returns its output.
     pub fn run(&self, words: &[&str]) -> String {
         let output = self.command(words).output().expect("it runs");
         let said = String::from_utf8_lossy(&output.stderr);
@@ -74,7 +74,7 @@ impl Namespace {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// Runs iproute2's `ip` inside, which must succeed. Returns its output.
+    /// Runs `ip` in the namespace, asserts success, and returns its output.
     pub fn ip(&self, arguments: &str) -> String {
         let words: Vec<&str> = ["ip"].into_iter().chain(arguments.split(' ')).collect();
         self.run(&words)
@@ -88,7 +88,7 @@ impl Namespace {
     }
 }
 
-/// Both kinds of agents print this last before they serve.
+/// The last line that both Serf and serfling print before they start serving.
 const RUNNING: &str = "Log data will now stream in";
 
 /// An agent in a namespace, with exactly the given flags. Killed when dropped.
@@ -104,7 +104,7 @@ impl AgentInside {
         Self::start_by(namespace, &[], kind, flags)
     }
 
-    /// Starts an agent through a program that turns into it.
+    /// Starts an agent through a wrapper command that execs it.
     pub fn start_by(namespace: &Namespace, by: &[&str], kind: Kind, flags: &[&str]) -> Self {
         let folder = tempfile::tempdir().expect("a folder");
         let log = folder.path().join("log");
@@ -122,17 +122,17 @@ impl AgentInside {
         }
     }
 
-    /// The ID of its process.
+    /// The agent's process ID.
     pub fn id(&self) -> u32 {
         self.child.id()
     }
 
-    /// Its whole output.
+    /// The agent's complete output.
     pub fn log(&self) -> String {
         super::agent::read_log(self.kind, self.child.id(), &self.log)
     }
 
-    /// Waits until it serves or has ended. Returns whether it serves.
+    /// Waits until the agent is serving or has exited. Returns whether it is serving.
     pub fn serves(&mut self) -> bool {
         let mut serves = false;
         wait_for("the agent serves, or ends", || {
@@ -147,7 +147,7 @@ impl AgentInside {
         super::agent::signal(self.child.id(), signal);
     }
 
-    /// Whether it is still running.
+    /// Whether the agent is still running.
     pub fn is_running(&mut self) -> bool {
         self.child.try_wait().expect("a status").is_none()
     }

@@ -1,19 +1,19 @@
-//! What a test needs of the machine: programs, and the permission to make namespaces. A test that misses something says what.
+//! Test prerequisites: external tools and permission to create namespaces. A test reports any prerequisite that is missing.
 
 use std::io::Write;
 use std::process::Command;
 use std::sync::OnceLock;
 
-/// Where `tests/scripts/tools` puts the programs that this machine lacks.
+/// Where `tests/scripts/tools` installs missing tools.
 pub const TOOLS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/target/tools/bin");
 
-/// A `PATH` with all programs of the tests.
+/// A `PATH` that covers all tools used by the tests.
 pub fn path() -> String {
     let path = std::env::var("PATH").unwrap_or_default();
     format!("{path}:/usr/sbin:/sbin:{TOOLS}")
 }
 
-/// The path of a program, which may be given with its path already.
+/// Resolves an executable's name to its path. A name that contains a slash is returned unchanged.
 pub fn program(name: &str) -> String {
     if name.contains('/') {
         return name.to_owned();
@@ -29,16 +29,16 @@ pub fn program(name: &str) -> String {
     })
 }
 
-/// A command line.
+/// Builds a command from an executable's name and its arguments.
 pub fn command(words: &[&str]) -> Command {
     let mut command = Command::new(program(words[0]));
     command.args(&words[1..]);
     command
 }
 
-/// The beginning of a command that runs another one in new namespaces, as root there.
+/// The command prefix for running another command as root in new namespaces.
 pub fn unshare() -> &'static [&'static str] {
-    // After a panic it is tried again, so that every test says what is missing.
+    // `OnceLock` retries after a panic, so every test reports what is missing.
     static WORDS: OnceLock<&[&str]> = OnceLock::new();
     WORDS.get_or_init(|| {
         let words: &[&str] = if rustix::process::geteuid().is_root() {
@@ -55,7 +55,8 @@ pub fn unshare() -> &'static [&'static str] {
     })
 }
 
-/// Ends a test that can't work here. It fails, but `tests/run` names a file for the reason, and counts the test as skipped.
+/// Aborts a test whose prerequisite is missing. The test fails, but `tests/run` supplies a file that records the reason, and
+/// counts the test as skipped.
 pub fn missing(what: &str) -> ! {
     if let Some(path) = std::env::var_os("SERFLING_TEST_MISSES") {
         let file = std::fs::File::options()

@@ -1,19 +1,17 @@
-//! Free ports for agents.
+//! Reserves free ports for agents.
 //!
-//! A port is chosen before its agent starts, and stays reserved between two agents. So it must be outside the range
-//! from which the kernel takes ports for outgoing connections and for port 0, and no other test program may choose it.
-//! For each port there is a file that the process keeps locked until its end.
+//! A port is chosen before its agent starts and stays reserved across agent restarts. It must therefore lie outside the kernel's
+//! ephemeral range, and no other test binary may choose it. Each port has a lock file that the process holds until it exits.
 
 use std::fs::File;
 use std::net::{TcpListener, UdpSocket};
 use std::sync::Mutex;
 
-/// This is below the range from which Linux (32768), the BSDs and macOS (49152) assign ports, and above that of common
-/// services.
+/// The range lies above common service ports and below the ephemeral ranges of Linux (32768), the BSDs and macOS (49152).
 const FIRST: u16 = 20_000;
 const END: u16 = 32_000;
 
-/// The ports of this process.
+/// The ports reserved by this process.
 struct Taken {
     next: u16,
     locks: Vec<File>,
@@ -21,11 +19,11 @@ struct Taken {
 
 static TAKEN: Mutex<Option<Taken>> = Mutex::new(None);
 
-/// A port that is free for TCP and UDP. Nobody else gets it while this process runs.
+/// Reserves a port that is free for both TCP and UDP, for the lifetime of this process.
 pub(crate) fn free_port() -> u16 {
     let mut taken = TAKEN.lock().expect("no panic while a port is taken");
     let taken = taken.get_or_insert_with(|| Taken {
-        // Programs that run at the same time start at different ports.
+        // Concurrent test binaries start at different ports.
         next: FIRST + (std::process::id() % 113) as u16 * 100,
         locks: Vec::new(),
     });
@@ -33,7 +31,7 @@ pub(crate) fn free_port() -> u16 {
         let port = taken.next;
         taken.next = if port + 1 < END { port + 1 } else { FIRST };
         let path = std::env::temp_dir().join(format!("serfling-test-port-{port}.lock"));
-        // A file of another user can't be opened.
+        // Opening fails if another user owns the file.
         let Ok(file) = File::options().create(true).append(true).open(path) else {
             continue;
         };

@@ -1,4 +1,4 @@
-//! A client that sends exactly the bytes that a test wants.
+//! An RPC client that gives tests full control over the bytes on the wire.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -93,7 +93,7 @@ impl RawClient {
         self.seq
     }
 
-    /// The next object; `None` if none arrives within the timeout or the connection ends.
+    /// Reads the next object. Returns `None` on timeout or if the connection closes.
     pub fn try_read(&mut self, timeout: Duration) -> Option<Object> {
         let deadline = Instant::now() + timeout;
         loop {

@@ -1,4 +1,4 @@
-//! The sockets that a process has bound, from the kernel's tables.
+//! Lists a process's sockets by reading the kernel's tables in `/proc`.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -33,7 +33,7 @@ pub fn listening(pid: u32) -> BTreeSet<String> {
     found
 }
 
-/// The sockets of connections to or from this local port, and how many of them the kernel probes because they are quiet.
+/// Counts the established sockets to or from this port, and how many of those have a keepalive timer running.
 pub fn connected(port: u16) -> (usize, usize) {
     const ESTABLISHED: &str = "01";
     const KEEPALIVE: &str = "02:";

@@ -1,4 +1,4 @@
-//! A program on a pseudo-terminal, and the content of its screen.
+//! Runs serfling on a pseudo-terminal and inspects the screen through a terminal emulator.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -18,10 +18,10 @@ use super::{PATIENCE, wait_for};
 const ROWS: u16 = 24;
 const COLUMNS: u16 = 80;
 
-/// A program on a terminal. Killed when dropped.
+/// A child process on a pseudo-terminal. Killed when dropped.
 pub struct Terminal {
     pub keyboard: File,
-    /// The program's end, kept open so that its settings can be read after the program has ended.
+    /// The child's side of the terminal, kept open so that its settings can be read after the child exits.
     program_end: OwnedFd,
     pub child: Child,
     pub emulator: vt100::Parser,
@@ -30,13 +30,12 @@ pub struct Terminal {
 }
 
 impl Terminal {
-    /// Runs the program on this terminal.
+    /// Runs serfling on a new terminal.
     pub fn run(arguments: &[&str], rpc_port: u16) -> Self {
         Self::run_with(arguments, rpc_port, None, &[])
     }
 
-    /// Runs the program on this terminal with these environment variables, and with its standard output elsewhere if one
-    /// is given.
+    /// Runs serfling on a new terminal with extra environment variables, optionally redirecting standard output.
     pub fn run_with(
         arguments: &[&str],
         rpc_port: u16,
@@ -83,7 +82,7 @@ impl Terminal {
         kill_process(pid, signal).unwrap();
     }
 
-    /// Reads the bytes that were written.
+    /// Feeds pending output to the emulator.
     fn read(&mut self) {
         let mut buffer = [0; 65536];
         while let Ok(count) = self.keyboard.read(&mut buffer) {

@@ -23,7 +23,7 @@ impl Wire {
         ));
         let ends = [first, second];
         for (at, end) in ends.iter().enumerate() {
-            // Switch off duplicate address detection, so that addresses can be used at once.
+            // Disable duplicate address detection, so that addresses are usable immediately.
             let probes = format!("echo 0 > /proc/sys/net/ipv6/conf/end{at}/accept_dad");
             end.run(&["sh", "-c", &probes]);
             end.ip(&format!("address add 10.77.0.{}/24 dev end{at}", at + 1));
@@ -38,7 +38,7 @@ impl Wire {
         Self { ends, folder }
     }
 
-    /// Starts an agent at one end, which looks for other nodes of the cluster `test`.
+    /// Starts an agent at one end, with mDNS discovery for the cluster `test`.
     pub fn start(&self, at: usize, kind: Kind, arguments: &[&str]) -> Node<'_> {
         let log = tempfile::Builder::new().tempfile_in(self.folder.path());
         let (file, log) = log.expect("a log file").keep().expect("a log file");

@@ -1,4 +1,4 @@
-//! Runs the examples and the programs of these tests in processes of their own, as their users do. So they can be sent signals.
+//! Runs the examples and test applications as separate processes, as users do, so that they can receive signals.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
@@ -13,17 +13,17 @@ use super::examples::{
 use super::programs;
 use crate::common::{Killed, PATIENCE, agent, ports, wait_for};
 
-/// Tells a process of this test program which example it is: its name and arguments.
+/// Tells a child process of this test binary which example to run: its name and arguments.
 const VARIABLE: &str = "SERFLING_TEST_EXAMPLE";
 
-/// An example that runs. It is killed when dropped.
+/// A running example. Killed when dropped.
 pub(crate) struct Apart {
     child: Killed,
     lines: Receiver<String>,
 }
 
 impl Apart {
-    /// Starts an example: its name and arguments.
+    /// Starts an example, given its name and arguments.
     pub(crate) fn start(words: &[&str]) -> Self {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command
@@ -52,28 +52,28 @@ impl Apart {
         (example, address)
     }
 
-    /// Waits until it has written this line.
+    /// Waits until the example prints this line.
     pub(crate) fn await_line(&self, wanted: &str) {
         self.lines_until(wanted);
     }
 
-    /// What it writes before this line.
+    /// Waits for `wanted` and returns the lines printed before it.
     pub(crate) fn lines_until(&self, wanted: &str) -> Vec<String> {
         let next = || self.lines.recv_timeout(PATIENCE).expect(wanted);
         std::iter::from_fn(|| Some(next()).filter(|line| line != wanted)).collect()
     }
 
-    /// What it writes until it ends.
+    /// The remaining output until the example exits.
     pub(crate) fn rest(&self) -> Vec<String> {
         self.lines.iter().collect()
     }
 
-    /// Sends it a signal.
+    /// Sends a signal to the example.
     pub(crate) fn signal(&self, signal: Signal) {
         agent::signal(self.child.id(), signal);
     }
 
-    /// Waits for its end.
+    /// Waits for the example to exit.
     pub(crate) fn wait(&mut self) -> ExitStatus {
         let mut status = None;
         wait_for("the example ends", || {
@@ -84,14 +84,14 @@ impl Apart {
     }
 }
 
-/// The process of an example runs this test. For all others it has nothing to do.
+/// The entry point of an example's child process. In a normal test run, it does nothing.
 #[test]
 fn example() {
     let Ok(words) = std::env::var(VARIABLE) else {
         return;
     };
     serfling::reactor::raise_descriptor_limit().unwrap();
-    // The test harness may have begun a line.
+    // The test harness may have printed a partial line.
     println!();
     let (words, out): (Vec<&str>, &mut dyn Write) =
         (words.split(' ').collect(), &mut std::io::stdout());

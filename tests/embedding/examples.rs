@@ -1,21 +1,45 @@
-//! Runs the examples for embedders as their readers would.
+//! Runs the embedding examples as a reader would.
 
-#[allow(dead_code, unreachable_pub, reason = "a program of its own")]
+#[allow(
+    dead_code,
+    unreachable_pub,
+    reason = "the example is a standalone binary"
+)]
 #[path = "../../examples/embed_leader.rs"]
 pub(crate) mod embed_leader;
-#[allow(dead_code, unreachable_pub, reason = "a program of its own")]
+#[allow(
+    dead_code,
+    unreachable_pub,
+    reason = "the example is a standalone binary"
+)]
 #[path = "../../examples/embed_mio.rs"]
 pub(crate) mod embed_mio;
-#[allow(dead_code, unreachable_pub, reason = "a program of its own")]
+#[allow(
+    dead_code,
+    unreachable_pub,
+    reason = "the example is a standalone binary"
+)]
 #[path = "../../examples/embed_node.rs"]
 pub(crate) mod embed_node;
-#[allow(dead_code, unreachable_pub, reason = "a program of its own")]
+#[allow(
+    dead_code,
+    unreachable_pub,
+    reason = "the example is a standalone binary"
+)]
 #[path = "../../examples/embed_sensors.rs"]
 pub(crate) mod embed_sensors;
-#[allow(dead_code, unreachable_pub, reason = "a program of its own")]
+#[allow(
+    dead_code,
+    unreachable_pub,
+    reason = "the example is a standalone binary"
+)]
 #[path = "../../examples/embed_tokio.rs"]
 pub(crate) mod embed_tokio;
-#[allow(dead_code, unreachable_pub, reason = "a program of its own")]
+#[allow(
+    dead_code,
+    unreachable_pub,
+    reason = "the example is a standalone binary"
+)]
 #[path = "../../examples/watch_members.rs"]
 pub(crate) mod watch_members;
 
@@ -64,15 +88,15 @@ fn events_queries_and_members(name: &str) {
         payload: b"0.5".to_vec(),
     };
     assert_eq!(answers, [answer, QueryReply::Done]);
-    // The client gets the error of the example's own cluster.
+    // The client receives the error of the example's custom backend.
     let refused = client.user_event("", b"", false).unwrap_err();
     assert_eq!(refused.to_string(), "an event needs a name");
     client.leave().unwrap();
     assert!(example.wait().success());
 }
 
-/// All requests arrive at once while the host sleeps, and nothing else wakes it.
-fn a_burst_is_answered(name: &str) {
+/// All requests arrive in a burst while the host application sleeps, and nothing else wakes it.
+fn assert_burst_is_served(name: &str) {
     serfling::reactor::raise_descriptor_limit().unwrap();
     let (mut example, address) = Apart::serve(name);
     let read = |stream: &mut TcpStream| {
@@ -100,23 +124,23 @@ fn a_burst_is_answered(name: &str) {
 }
 
 #[test]
-fn embed_mio_serves_a_cluster_of_its_own() {
+fn embed_mio_serves_a_custom_backend() {
     events_queries_and_members("embed_mio");
 }
 
 #[test]
-fn embed_tokio_serves_a_cluster_of_its_own() {
+fn embed_tokio_serves_a_custom_backend() {
     events_queries_and_members("embed_tokio");
 }
 
 #[test]
 fn embed_mio_answers_4000_clients_in_every_round() {
-    a_burst_is_answered("embed_mio");
+    assert_burst_is_served("embed_mio");
 }
 
 #[test]
 fn embed_tokio_answers_4000_clients_in_every_round() {
-    a_burst_is_answered("embed_tokio");
+    assert_burst_is_served("embed_tokio");
 }
 
 #[test]
@@ -129,7 +153,7 @@ fn embed_node_joins_another() {
 }
 
 #[test]
-fn watch_members_goes_on_when_the_agent_is_back() {
+fn watch_members_reconnects_after_agent_restart() {
     let (mut agent, address) = Apart::serve("embed_mio");
     let watch = Apart::start(&["watch_members", &address]);
     watch.await_line("host is alive");
@@ -156,7 +180,7 @@ fn a_signal_makes_every_example_leave() {
             let stays = Apart::start(&["embed_node", "b", &addresses[1], &addresses[0]]);
             stays.await_line("member-join a");
             leaves.signal(signal);
-            // One that is killed fails instead.
+            // A node that was killed would be reported as failed instead.
             stays.await_line("member-leave a");
             assert!(leaves.wait().success(), "{name}");
         }
@@ -166,7 +190,7 @@ fn a_signal_makes_every_example_leave() {
 #[test]
 fn only_nodes_that_have_found_their_cluster_choose_a_leader() {
     let [a, b, c] = [free_port(), free_port(), free_port()].map(|port| format!("127.0.0.1:{port}"));
-    // Nobody is there yet.
+    // The seed is not running yet.
     let b = Apart::start(&["embed_leader", "b", &b, &a]);
     let lines = b.lines_until(&format!(
         "still looking for {a}: Failed to join 127.0.0.1: dial tcp {a}: connect: connection refused"
@@ -192,7 +216,7 @@ fn only_nodes_that_have_found_their_cluster_choose_a_leader() {
 }
 
 #[test]
-fn a_second_node_with_the_leader_s_name_never_says_that_it_leads() {
+fn duplicate_of_leader_never_claims_leadership() {
     let address = || format!("127.0.0.1:{}", free_port());
     let [a, b, c] = [(); 3].map(|()| address());
     let _first = Apart::start(&["embed_leader", "a", &a]);
@@ -206,7 +230,7 @@ fn a_second_node_with_the_leader_s_name_never_says_that_it_leads() {
         .map(|number| Apart::start(&["embed_leader", "a", &address(), seeds[number % 2]]))
         .collect();
     for rival in &mut rivals {
-        // Its end is an error: it was evicted.
+        // The rival exits with an error because it was evicted.
         assert!(!rival.wait().success());
         let lines = rival.rest();
         assert!(

@@ -1,4 +1,4 @@
-//! The library in a host program.
+//! Tests of the library embedded in a host application.
 
 #![allow(
     clippy::duplicate_mod,

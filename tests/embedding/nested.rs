@@ -1,4 +1,4 @@
-//! A server within a host's own edge-triggered loop, with calls from other threads.
+//! A server nested in a host application's edge-triggered event loop, and calls from other threads.
 
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
@@ -18,9 +18,9 @@ use serfling::serf::Serf;
 use crate::common::lone::{lone_config, lone_node};
 use crate::common::raw::{RawClient, map, request};
 
-/// Longer than any of this takes on a busy machine.
+/// A timeout that is generous even on a busy machine.
 const FAR: Duration = Duration::from_secs(20);
-/// Requests that one client sends at once: few enough for the system's buffers.
+/// Number of requests that each client pipelines, small enough to fit in the socket buffers.
 const REQUESTS: usize = 1500;
 
 fn server() -> (Server<Serf>, String) {
@@ -35,7 +35,7 @@ fn connect(address: &str) -> Client {
 }
 
 #[test]
-fn work_given_between_turns_is_done_before_the_host_sleeps() {
+fn work_queued_between_iterations_runs_before_host_sleeps() {
     let (server, address) = server();
     let handle = server.handle();
     let mut woken = Poll::new().unwrap();
@@ -52,7 +52,7 @@ fn work_given_between_turns_is_done_before_the_host_sleeps() {
         while !server.is_stopped() {
             woken.poll(&mut events, server.poll_timeout()).unwrap();
             if events.iter().any(|event| event.token() == Token(1)) {
-                // The host causes an event after the server's turn.
+                // The host emits an event outside of `turn`.
                 server
                     .with_cluster(|cluster, now| cluster.user_event(now, "own", b"", false))
                     .unwrap();
@@ -75,13 +75,13 @@ fn work_given_between_turns_is_done_before_the_host_sleeps() {
 }
 
 #[test]
-fn what_a_turn_leaves_over_is_done_though_nothing_wakes_the_server() {
+fn leftover_work_completes_without_another_wakeup() {
     let (mut server, address) = server();
     let (_, port) = address.rsplit_once(':').unwrap();
     let stop = map([("Stop", 7.into())]);
     let handshake = request("handshake", 0, Some(&map([("Version", 1.into())])));
     let burst = [handshake, request("stop", 1, Some(&stop)).repeat(REQUESTS)].concat();
-    // All of it waits in the system's buffers before the server's first turn, and takes several turns.
+    // All requests are in the socket buffers before the first event loop iteration, and take several iterations to process.
     let mut clients: Vec<_> = (0..16)
         .map(|_| RawClient::connect(port.parse().unwrap()))
         .collect();
@@ -109,7 +109,7 @@ fn run() -> (Handle<Serf>, String, std::thread::JoinHandle<Exit>) {
 }
 
 #[test]
-fn other_threads_publish_answer_change_and_ask() {
+fn handle_publishes_updates_and_reads_from_another_thread() {
     let (handle, address, thread) = run();
     let mut client = connect(&address);
     let stream = client.stream("*").unwrap();
@@ -117,7 +117,7 @@ fn other_threads_publish_answer_change_and_ask() {
     assert_eq!(reply.wait(), Ok(Ok(())));
     let next = |client: &mut Client| client.next(&stream, Some(FAR)).unwrap().unwrap();
     assert!(matches!(next(&mut client), StreamEvent::User(event) if event.name == "from-afar"));
-    // The cluster refuses an event that is too large; it is not lost silently.
+    // An oversized event is rejected rather than silently lost.
     let reply = handle.user_event("large", vec![0; 10_000], false).unwrap();
     assert!(reply.wait().unwrap().is_err());
     let change = Operation::SetTags([("role", "web")].into_iter().collect());
@@ -205,7 +205,7 @@ fn a_full_queue_is_an_error_and_loses_nothing() {
 }
 
 #[test]
-fn a_line_that_another_thread_logs_reaches_a_monitor_of_a_sleeping_server() {
+fn log_line_from_another_thread_wakes_server_for_monitor() {
     let ring = Arc::new(LogRing::new());
     let cluster = lone_node(Instant::now(), lone_config("host"));
     let mut server = Server::new(Config::default(), cluster, Arc::clone(&ring)).unwrap();

@@ -1,4 +1,4 @@
-//! Four programs as a reader of the guide writes them, and what strangers do to them.
+//! Four applications written as a reader of the embedding guide would write them, exposed to untrusted input.
 
 use std::error::Error;
 use std::io::{ErrorKind, Read, Write};
@@ -24,7 +24,7 @@ use crate::common::{PATIENCE, replies, wait_for};
 
 type Result<T = ()> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
-/// A node that measures something, with a loop of its own.
+/// A sensor node with its own event loop.
 pub(crate) fn meter(
     addr: &str,
     seed: &str,
@@ -52,7 +52,7 @@ pub(crate) fn meter(
             match event {
                 NodeEvent::Event(Event::Query(query)) => {
                     let answer = vec![b'2'; 1 + 2 * query.payload.len()];
-                    // An error means that the answer is late or too large, which the asker sees too.
+                    // An error means that the response is late or too large, which the querying node notices too.
                     let _ = server.with_cluster(|serf, now| serf.respond(now, query.id, &answer));
                 }
                 NodeEvent::Event(Event::Member(event)) => {
@@ -73,7 +73,7 @@ fn await_line(told: &Receiver<String>, wanted: &str) {
     while told.recv_timeout(PATIENCE).expect(wanted) != wanted {}
 }
 
-/// The number of answers.
+/// Sends a query to the meter and returns the number of responses.
 fn ask(client: &mut Client, payload: &[u8], timeout: Duration) -> usize {
     let request = QueryRequest {
         name: "temperature".into(),
@@ -88,13 +88,12 @@ fn ask(client: &mut Client, payload: &[u8], timeout: Duration) -> usize {
     replies.len()
 }
 
-/// What strangers do to an open port: packets and streams of any length and content, and many connections that say
-/// nothing.
+/// Sends junk to an open port: packets and streams of varying length and content, and many connections that then stay idle.
 fn pester(addr: SocketAddr) {
     let stranger = UdpSocket::bind("127.0.0.1:0").unwrap();
     let mut idle = Vec::new();
     for number in 0..2000u32 {
-        // Perhaps nobody listens for packets, and streams may be closed at once.
+        // Ignore errors: there may be no UDP listener, and streams may be closed immediately.
         let packet = number.to_be_bytes().repeat(1 + number as usize % 300);
         let _ = stranger.send_to(&packet[3..], addr);
         if number % 20 == 0 {
@@ -108,7 +107,7 @@ fn pester(addr: SocketAddr) {
 }
 
 #[test]
-fn a_meter_outlives_strangers_and_leaves_at_a_signal() {
+fn meter_survives_junk_input_and_leaves_on_signal() {
     let agent = Agent::start(Kind::Reference, &[]);
     let other = Agent::join(Kind::Reference, &agent, "other");
     let addr: SocketAddr = ([127, 0, 0, 1], free_port()).into();
@@ -117,7 +116,7 @@ fn a_meter_outlives_strangers_and_leaves_at_a_signal() {
     meter.await_line("member-join other");
     let mut client = agent.connect();
     let second = Duration::from_secs(1);
-    // Late, too large, and neither.
+    // First a late response, then an oversized response, and finally a valid response.
     assert_eq!(ask(&mut client, b"", Duration::from_nanos(1)), 0);
     assert_eq!(ask(&mut client, &[0; 600], second), 0);
     pester(addr);
@@ -135,7 +134,7 @@ fn a_meter_outlives_strangers_and_leaves_at_a_signal() {
 }
 
 #[test]
-fn a_node_without_its_name_ends_with_the_reason() {
+fn evicted_node_returns_the_reason() {
     let (sender, ended) = channel();
     let start = |seeds| {
         let mut config = SerfConfig::new("twin", "127.0.0.1:0".parse().unwrap());
@@ -148,7 +147,7 @@ fn a_node_without_its_name_ends_with_the_reason() {
     };
     let (seed, first) = start(vec![]);
     let (_, second) = start(vec![seed]);
-    // Both have just started, so either may stay.
+    // Both nodes have just started, so either may keep the name.
     match ended.recv_timeout(PATIENCE).unwrap() {
         Err(RunError::Evicted(reason)) => assert!(reason.contains("'twin'"), "{reason}"),
         ended => panic!("{ended:?}"),
@@ -160,7 +159,7 @@ fn a_node_without_its_name_ends_with_the_reason() {
 }
 
 #[test]
-fn a_node_keeps_its_files_and_comes_back_without_seeds() {
+fn embedded_node_persists_state_and_rejoins_without_seeds() {
     let agent = Agent::start(Kind::Reference, &[]);
     let folder = tempfile::tempdir().unwrap();
     let addr = ([127, 0, 0, 1], free_port()).into();
@@ -189,7 +188,7 @@ fn a_node_keeps_its_files_and_comes_back_without_seeds() {
     }
 }
 
-/// A service that tells everybody who connects the members, all on one thread.
+/// A single-threaded service that sends the member list to every client that connects.
 #[tokio::main(flavor = "current_thread")]
 async fn service(
     listener: std::net::TcpListener,
@@ -203,7 +202,7 @@ async fn service(
     let listener = tokio::net::TcpListener::from_std(listener)?;
     let requests = tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            // Those who do not wait for their answer are no reason to end.
+            // A client that disconnects early must not stop the service.
             let _ = answer(&handle, &stream).await;
         }
     });
@@ -221,7 +220,7 @@ async fn service(
 }
 
 async fn answer(node: &Handle<Serf>, stream: &tokio::net::TcpStream) -> Result {
-    // A job that panics costs only its caller an error.
+    // A job that panics only returns an error to its caller.
     let broken = node.call(|serf, _| serf.member("nobody").unwrap())?;
     assert!(broken.await.is_err());
     let members = node.call(|serf, _| serf.members())?.await?;
@@ -262,7 +261,7 @@ fn print_events(agent: &Options, lines: &Sender<String>) -> Result {
     Ok(())
 }
 
-/// Somebody else has the agent's port for a while, and answers what he likes.
+/// Occupies the agent's port for a while and sends arbitrary responses.
 fn impersonate(port: u16) {
     let listener = std::net::TcpListener::bind(("127.0.0.1", port)).unwrap();
     let answers: [&[u8]; 4] = [
@@ -318,7 +317,7 @@ fn a_tool_prints_events_through_a_restart_and_counts_what_it_publishes() {
     }
 }
 
-/// A program that shows a cluster of its own to Serf's clients.
+/// An application that exposes a custom backend to Serf clients.
 fn depot(addresses: &Sender<RpcAddr>) -> Result {
     let mut fleet = Fleet::new("depot");
     for number in 0..10_000u32 {
@@ -341,7 +340,7 @@ fn depot(addresses: &Sender<RpcAddr>) -> Result {
 }
 
 #[test]
-fn an_own_cluster_of_ten_thousand_is_served_whatever_strangers_send() {
+fn large_custom_backend_is_served_despite_junk_input() {
     let (sender, addresses) = channel();
     let program = std::thread::spawn(move || depot(&sender));
     let address = addresses.recv_timeout(PATIENCE).unwrap();
@@ -353,7 +352,7 @@ fn an_own_cluster_of_ten_thousand_is_served_whatever_strangers_send() {
         timeout: Some(timeout),
         ..QueryRequest::default()
     };
-    // The first answer may be late.
+    // The response to the first query may miss its deadline.
     for (timeout, answers) in [(Duration::from_nanos(1), 0..=1), (PATIENCE, 1..=1)] {
         let query = client.query(&load(timeout)).unwrap();
         let replies = replies(&mut client, &query);

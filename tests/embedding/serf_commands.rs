@@ -1,4 +1,4 @@
-//! Every command of Serf's own program with a cluster that is none of Serf's: all return, and show all that there is.
+//! Runs every command of Serf's CLI against a custom backend. Each command must terminate and print complete results.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Output, Stdio};
@@ -9,7 +9,7 @@ use crate::common::{Killed, needs, wait_for};
 /// Number of members of `embed_sensors`, the gateway included.
 const MEMBERS: usize = 1000;
 
-/// Runs a command, which has to end by itself.
+/// Runs a Serf command, which must exit on its own.
 fn serf(address: &str, words: &str) -> (String, bool) {
     let mut command = Command::new(needs::program("timeout"));
     command
@@ -27,7 +27,7 @@ fn serf(address: &str, words: &str) -> (String, bool) {
     (String::from_utf8(said).unwrap(), status.success())
 }
 
-/// Runs commands, each of which succeeds or not, and says something that contains the given words.
+/// Runs commands, checking for each whether it succeeds and that its output contains the expected text.
 fn check(address: &str, commands: &[(&str, bool, &str)]) {
     for (words, succeeds, expected) in commands {
         let (said, success) = serf(address, words);
@@ -112,7 +112,7 @@ fn every_command_returns_and_no_answer_is_lost() {
 }
 
 #[test]
-fn monitor_shows_events_until_the_program_ends() {
+fn monitor_shows_events_until_the_application_exits() {
     let (mut sensors, address) = Apart::serve("embed_sensors");
     let mut command = Command::new(needs::program("serf"));
     command.args(["monitor", "-rpc-addr", &address]);
@@ -120,7 +120,7 @@ fn monitor_shows_events_until_the_program_ends() {
     let mut monitor = Killed(monitor);
     let output = BufReader::new(monitor.stdout.take().unwrap());
     let mut lines = output.lines().map(Result::unwrap);
-    // It subscribes at some time after its start, and a member joins only once.
+    // The monitor subscribes at an unknown time after it starts, so keep joining new members.
     let join = |host: u32| {
         let sensor = std::net::Ipv4Addr::from(0x0a00_0900 + host);
         serf(&address, &format!("join {sensor}")).1
@@ -140,9 +140,9 @@ fn monitor_shows_events_until_the_program_ends() {
     assert!(sensors.wait().success());
 }
 
-/// A cluster that refuses every operation.
+/// The backend rejects every operation except leave.
 #[test]
-fn every_refused_command_returns() {
+fn every_rejected_command_returns() {
     let (mut host, address) = Apart::serve("embed_mio");
     check(
         &address,

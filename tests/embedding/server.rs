@@ -1,5 +1,4 @@
-//! The library in a host program: a server driven by turns, in front of a cluster that the host changes, with the
-//! blocking client.
+//! An embedded server with the blocking client: shutdown, client calls, and configuration validation.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -24,7 +23,7 @@ fn server(config: Config) -> (Server<Serf>, String) {
     (server, address.to_string())
 }
 
-/// A server on its own thread, for tests from outside.
+/// Runs a server on its own thread, for black-box tests.
 fn serve(config: Config) -> (String, Handle<Serf>, JoinHandle<RpcFigures>) {
     let (mut server, address) = server(config);
     let stopper = server.handle();
@@ -57,7 +56,7 @@ fn shutdown_twice_is_harmless_and_frees_everything() {
 }
 
 #[test]
-fn the_client_carries_subscriptions_and_requests_on_one_connection() {
+fn client_multiplexes_subscriptions_and_requests() {
     let (address, stopper, thread) = serve(Config::default());
     let mut asker = connect(&address);
     let mut answerer = connect(&address);
@@ -104,7 +103,7 @@ fn the_client_carries_subscriptions_and_requests_on_one_connection() {
 }
 
 #[test]
-fn every_call_of_the_client() {
+fn every_client_method_works() {
     let (address, stopper, thread) = serve(Config::default());
     let mut client = connect(&address);
     client
@@ -150,7 +149,7 @@ fn every_call_of_the_client() {
 }
 
 #[test]
-fn unix_sockets_and_keys() {
+fn unix_socket_with_auth_token_works() {
     let folder = tempfile::tempdir().unwrap();
     let address = format!("unix://{}", folder.path().join("s").display());
     let cluster = lone_node(Instant::now(), lone_config("host"));
@@ -176,10 +175,10 @@ fn unix_sockets_and_keys() {
     thread.join().unwrap();
 }
 
-/// Changes a configuration that works into one that cannot.
+/// Makes a valid configuration invalid.
 type Spoil<C> = fn(&mut C);
 
-/// A row for a value that a field must not have.
+/// Builds a table row that assigns an invalid value to a field.
 macro_rules! spoil {
     ($($field:ident).+ = $value:expr) => {
         (stringify!($($field).+), |config| config.$($field).+ = $value)
@@ -189,7 +188,7 @@ macro_rules! spoil {
     };
 }
 
-/// Fails unless `make` refuses every row with the name of its field.
+/// Asserts that `make` rejects every row with an error that names the field.
 fn check_refused<C, E: std::fmt::Display>(
     rows: &[(&str, Spoil<C>)],
     config: impl Fn() -> C,
@@ -208,7 +207,7 @@ fn check_refused<C, E: std::fmt::Display>(
 }
 
 #[test]
-fn a_node_refuses_absurd_values_with_the_field_s_name() {
+fn invalid_node_config_is_rejected_with_field_name() {
     const HUNDRED_YEARS: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
     let rows: &[(&str, Spoil<SerfConfig>)] = &[
         ("name", |config| config.name.clear()),
@@ -286,7 +285,7 @@ fn a_node_refuses_absurd_values_with_the_field_s_name() {
 }
 
 #[test]
-fn servers_refuse_absurd_values_with_the_field_s_name() {
+fn invalid_server_config_is_rejected_with_field_name() {
     let rows: &[(&str, Spoil<Config>)] = &[
         spoil!(auth_key = Some("".into())),
         spoil!(clients_max = 0),

@@ -1,4 +1,5 @@
-//! Checks that every kind of sender has a share of the loop's turn, and that excess work waits without blocking others.
+//! Checks that each input source gets a time slice of every event loop iteration, and that excess work waits without blocking
+//! other sources.
 
 use std::io::{Read, Write};
 use std::net::{TcpStream, UdpSocket};
@@ -13,12 +14,12 @@ use serfling::rpc::Config;
 use serfling::serf::{Serf, SerfConfig};
 
 const HANDSHAKE: &[u8] = b"\x82\xa7Command\xa9handshake\xa3Seq\x00\x81\xa7Version\x01";
-/// Number of datagrams. Each costs more than a turn's share.
+/// Number of datagrams. Each takes longer than one time slice to process.
 const DATAGRAMS: u64 = 40;
-/// Longer than any of this takes on a busy machine.
+/// A timeout that is generous even on a busy machine.
 const FAR: Duration = Duration::from_secs(20);
 
-/// A datagram with as many pings as fit. Each needs an answer.
+/// A compound datagram with the maximum number of pings, each of which needs an ack.
 fn pings() -> Vec<u8> {
     let (seq, node, source) = (7, "", Ping::default());
     let ping = Message::Ping(Ping {
@@ -54,7 +55,7 @@ fn server() -> (Server<Serf>, String, std::net::SocketAddr) {
 }
 
 #[test]
-fn a_flood_of_datagrams_has_its_share_of_a_turn_and_clients_have_theirs() {
+fn datagram_flood_does_not_starve_rpc_clients() {
     let (mut server, rpc, gossip) = server();
     let packets_in = |server: &Server<Serf>| {
         let counters = server.node().cluster().gossip().counters();

@@ -1,4 +1,4 @@
-//! What a program reads from a node and writes into its configuration.
+//! The value types that an application reads from a node and puts into its configuration.
 
 use std::iter::from_fn;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ fn config() -> SerfConfig {
 }
 
 #[test]
-fn members_are_read_by_name_in_turn_from_other_threads_and_as_json() {
+fn members_can_be_looked_up_iterated_and_serialized() {
     let mut config = config();
     config.tags = [("role", "web")].into();
     let mut server = Server::serf(config, Config::default()).unwrap();
@@ -61,7 +61,7 @@ fn members_are_read_by_name_in_turn_from_other_threads_and_as_json() {
     node.join().unwrap().unwrap();
 }
 
-/// Carries out an operation.
+/// Runs an operation to completion.
 fn carry_out(server: &mut Server<Serf>, operation: Operation) -> Outcome {
     let begin = Instant::now();
     let started = server.with_cluster(|serf, now| serf.start(now, operation));
@@ -81,7 +81,7 @@ fn carry_out(server: &mut Server<Serf>, operation: Operation) -> Outcome {
 }
 
 #[test]
-fn keys_and_tags_are_read_as_they_are_written_and_keys_never_printed() {
+fn keys_and_tags_round_trip_and_keys_are_never_printed() {
     let folder = tempfile::tempdir().unwrap();
     let (keyring_file, tags_file) = (folder.path().join("keyring"), folder.path().join("tags"));
     let [first, second] = [1, 2].map(|byte| Key::new(&[byte; 16]).unwrap());
@@ -106,7 +106,7 @@ fn keys_and_tags_are_read_as_they_are_written_and_keys_never_printed() {
     assert_eq!(ring.keys(), [first.clone(), second.clone()]);
     let kept: Tags = serde_json::from_str(&read(tags_file)).unwrap();
     assert_eq!(kept, tags);
-    // A key in the place of a list.
+    // A bare key instead of a list. The error must not echo the key.
     let wrong = format!("\"{}\"", first.to_base64());
     printed += &serde_json::from_str::<Keyring>(&wrong)
         .unwrap_err()
@@ -120,7 +120,7 @@ fn keys_and_tags_are_read_as_they_are_written_and_keys_never_printed() {
 }
 
 #[test]
-fn what_a_node_prints_does_not_depend_on_its_randomness() {
+fn node_debug_output_does_not_leak_rng_state() {
     let now = Instant::now();
     let [one, other] = [1, 2].map(|seed| {
         let random = StdRng::seed_from_u64(seed);
@@ -130,7 +130,7 @@ fn what_a_node_prints_does_not_depend_on_its_randomness() {
 }
 
 #[test]
-fn operations_whose_ends_nobody_takes_are_bounded_and_the_dropped_are_told() {
+fn unpolled_outcomes_are_bounded_and_drops_are_reported() {
     let mut server = Server::new(Config::default(), Fleet::new("host"), Arc::default()).unwrap();
     for _ in 0..UNPOLLED_EVENTS_MAX + 5 {
         server.with_cluster(|fleet, now| fleet.start(now, Operation::SetTags(Tags::new())));

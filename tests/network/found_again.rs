@@ -1,4 +1,4 @@
-//! Whatever keeps the parts of a cluster from each other for a while, they are one cluster soon after it has ended.
+//! Recovery from outages: whatever separated the parts of a cluster, they converge soon after it ends.
 
 use std::time::Duration;
 
@@ -18,13 +18,13 @@ pub(crate) const CASES: &[(&str, Case)] = &[
     ("an outage longer than all timeouts", Mixed(long_outage)),
     (
         "a restart of all at other addresses",
-        Alone(all_change_places),
+        Alone(restart_with_rotated_addresses),
     ),
     ("an upgrade of the package", Mixed(package_upgrade)),
     ("a return that is not wanted", Mixed(stays_away)),
 ];
 
-/// How soon the parts of a cluster that reach each other are one, in the LAN profile.
+/// Time limit for convergence once connectivity is restored, with the LAN profile.
 pub(crate) const SOON: Duration = Duration::from_secs(15);
 
 /// The seed itself joins nobody.
@@ -61,7 +61,7 @@ fn ipv6_seed(kind: Kind) {
     together(SOON, &[&seed, &a, &b]);
 }
 
-/// The seed is known by a host name, which belongs to a new machine when the old one is gone.
+/// The seed is a host name, which is pointed at a new machine after the old one fails.
 fn seed_is_replaced(kind: Kind) {
     let net = Network::new();
     let [at_seed, at_a, at_b, elsewhere] = net.hosts();
@@ -78,11 +78,11 @@ fn seed_is_replaced(kind: Kind) {
     until("a finds the seed", SOON, &[&seed, &a, &b], || {
         a.alive().contains("seed")
     });
-    // Serf accepts another address only of somebody whom it has forgotten, and hears of it by a push/pull.
+    // Serf accepts a new address only for a member that it has forgotten, and learns the address by push/pull.
     together(3 * PATIENCE, &[&seed, &a, &b]);
 }
 
-/// Each half finds one of the two seeds at its start, and is content.
+/// Each half joins one of the two seeds at startup, so its join succeeds.
 fn halves_that_never_met(kind: Kind) {
     let net = Network::new();
     let [one, two, three, four] = net.hosts();
@@ -94,7 +94,7 @@ fn halves_that_never_met(kind: Kind) {
     let d = four.start(kind, "d", join);
     together(PATIENCE, &[&a, &b]);
     together(PATIENCE, &[&c, &d]);
-    // No connection that began before is to heal it.
+    // Make sure that no pending join attempt can heal the partition.
     for node in [&a, &b, &c, &d] {
         node.wait_log("agent: Join completed");
     }
@@ -102,7 +102,7 @@ fn halves_that_never_met(kind: Kind) {
     together(SOON, &[&a, &b, &c, &d]);
 }
 
-/// The halves take each other for failed. A long `reconnect_interval` does not delay the first attempts.
+/// The halves declare each other failed. A long `reconnect_interval` does not delay the first attempts.
 fn split(kind: Kind) {
     let net = Network::new();
     let [one, two, three, four] = net.hosts();
@@ -135,15 +135,15 @@ fn long_outage(kind: Kind) {
     for (node, gone) in [(&a, "c"), (&a, "d"), (&c, "a"), (&c, "b")] {
         node.wait_log(&format!("EventMemberReap: {gone}"));
     }
-    // For so long gossip still reaches whoever has failed.
+    // Gossip is still sent to failed members for this long.
     std::thread::sleep(Duration::from_secs(30));
     net.heal();
     // The retries of the seed have backed off by now.
     together(PATIENCE, &[&a, &b, &c, &d]);
 }
 
-/// Everybody's address belongs to another member of the same cluster afterwards.
-fn all_change_places() {
+/// After the restart, every address belongs to a different member of the same cluster.
+fn restart_with_rotated_addresses() {
     let net = Network::new();
     let hosts: [_; 3] = net.hosts();
     let start = |shift: usize, flags: &str| -> Vec<Node<'_>> {
@@ -161,7 +161,7 @@ fn all_change_places() {
     together(SOON, &nodes.iter().collect::<Vec<_>>());
 }
 
-/// Nodes with the package's configuration were joined by hand. An upgrade ends each with SIGINT and starts it again.
+/// Nodes with the packaged configuration were joined manually. A package upgrade stops each with SIGINT and restarts it.
 fn package_upgrade(kind: Kind) {
     let net = Network::new();
     let [one, two, three] = net.hosts();
@@ -181,14 +181,14 @@ fn package_upgrade(kind: Kind) {
     together(SOON, &[&a, &b, &c]);
 }
 
-/// Without `rejoin_after_leave` a node that left stays away, and says so.
+/// Without `rejoin_after_leave`, a node that left does not rejoin, and logs that.
 fn stays_away(kind: Kind) {
     let net = Network::new();
     let [one, two, three] = net.hosts();
     let snapshot = format!("-snapshot={}", net.snapshot("a"));
     let b = two.start(kind, "b", "");
     let c = three.start(Serfling, "c", "-join=10.0.0.2");
-    // It is no node's seed, or it would be joined.
+    // This node must not be a seed, or its peers would rejoin it.
     let a = one.start(Serfling, "a", &format!("-join=10.0.0.2 {snapshot}"));
     together(PATIENCE, &[&a, &b, &c]);
     a.leave();

@@ -1,7 +1,8 @@
-//! Clusters on networks that are cut, healed and renumbered: they find themselves again, and never swallow another.
+//! Clusters on real networks that are partitioned, healed and renumbered. A cluster must always recover and never merge with
+//! another.
 //!
-//! `cargo test --test network -- [WORD]...` runs the cases whose names contain one of these words, several at a time, since
-//! nearly all of their time is spent waiting.
+//! `cargo test --test network -- [WORD]...` runs the cases whose names contain any of the words. Cases run concurrently, because
+//! they spend nearly all their time waiting.
 
 #![allow(
     clippy::expect_used,
@@ -29,15 +30,16 @@ use common::agent::Kind;
 
 #[derive(Clone, Copy)]
 enum Case {
-    /// Our agents alone: Serf's would not do this.
+    /// Runs with serfling agents only, because Serf lacks the behavior.
     Alone(fn()),
-    /// Like [`Self::Alone`], and only if a word of the command line is in its name: it takes minutes.
+    /// Like [`Self::Alone`], but takes minutes, so it runs only when selected on the command line.
     Long(fn()),
-    /// Once with our agents alone, and once with Serf's among them: the kind is that of some agents.
+    /// Runs twice: with serfling agents only, and with some Serf agents. The argument selects the implementation of those
+    /// agents.
     Mixed(fn(Kind)),
 }
 
-/// Most cases that run at once.
+/// Maximum number of concurrent cases.
 const AT_ONCE: usize = 12;
 
 fn main() -> ExitCode {

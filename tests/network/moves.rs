@@ -22,8 +22,8 @@ pub(crate) const CASES: &[(&str, Case)] = &[
     ("link-local addresses", Alone(link_local)),
 ];
 
-/// Starts a cluster whose last node has these flags, changes the last machine's address to 10.0.0.9, and waits until all know
-/// it.
+/// Starts a cluster whose last node has the given flags, changes that node's address to 10.0.0.9, and waits until all members
+/// know the new address.
 fn change(
     kind: Kind,
     flags: &str,
@@ -70,7 +70,8 @@ fn another_address(kind: Kind) {
     change(kind, "", |_, _| {}, |_, host| renumber(host));
 }
 
-/// A laptop is carried to another network. Serf takes a new address only from a node that has left, and no leave from one that has failed.
+/// A laptop moves to another network. Serf accepts a new address only for a member that has left, and ignores a leave from a
+/// failed member.
 fn absence(kind: Kind) {
     let net = Network::new();
     let [one, two, three] = net.hosts();
@@ -85,7 +86,7 @@ fn absence(kind: Kind) {
     }
     renumber(&three);
     three.inside.ip("link set eth0 up");
-    // Comparisons of states would tell it too, but later.
+    // Push/pull would also spread the new address, but not within this limit.
     until(
         "all know the new address",
         Duration::from_secs(20),
@@ -98,7 +99,7 @@ fn absence(kind: Kind) {
     );
 }
 
-/// A VPN or another way to the internet takes the default route. Other nodes are where they were.
+/// A VPN or another uplink takes over the default route, while the peers stay on the original network.
 fn another_route() {
     let prepare = |_: &Network, host: &Host| drop(host.inside.ip("route add default via 10.0.0.2"));
     change(Serfling, "", prepare, |net, host| {
@@ -109,7 +110,7 @@ fn another_route() {
     });
 }
 
-/// The sockets move too.
+/// The sockets are rebound to the new address too.
 fn another_of_interface(kind: Kind) {
     let prepare = |net: &Network, host: &Host| {
         net.connect(&host.inside, "eth1");
@@ -126,7 +127,7 @@ fn another_of_name(kind: Kind) {
     });
 }
 
-/// Debian's `/etc/hosts` gives a machine's name such an address.
+/// Debian's `/etc/hosts` maps the host name to this loopback address.
 fn own_name() {
     let prepare = |net: &Network, _: &Host| net.set_name("c.example", "127.0.1.1");
     change(Serfling, "-advertise=c.example", prepare, |_, host| {
@@ -149,7 +150,7 @@ fn late_network() {
     });
 }
 
-/// Docker gives its bridge the same address on every machine, so nobody may announce it.
+/// Docker gives its bridge the same address on every host, so that address must never be advertised.
 fn only_containers() {
     let net = Network::new();
     let hosts: [_; 3] = net.hosts();
@@ -171,7 +172,7 @@ fn only_containers() {
     assert!(!log.contains("address changed; advertising"), "{log}");
 }
 
-/// A network stick is unplugged and plugged in again, and gets another address.
+/// A USB network adapter is unplugged, plugged in again, and assigned a new address.
 fn discovery_again() {
     let net = Network::new();
     let [one, two] = net.hosts();

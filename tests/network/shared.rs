@@ -1,4 +1,4 @@
-//! Names and addresses that several machines share.
+//! Name and address conflicts between machines.
 
 use crate::Case::{self, Alone, Mixed};
 use crate::common::agent::Kind::{self, Serfling};
@@ -14,7 +14,7 @@ pub(crate) const CASES: &[(&str, Case)] = &[
     ("two machines that announce one address", Mixed(one_address)),
 ];
 
-/// What a node says that has lost its name.
+/// Text that a node logs after losing a name conflict.
 const LOST: &str = "-node=NAME";
 
 fn clone_of_a_member(kind: Kind) {
@@ -32,7 +32,7 @@ fn clone_of_a_member(kind: Kind) {
     together(PATIENCE, &[&a, &b, &n]);
 }
 
-/// Nobody has had the time to probe the one who had the name first.
+/// No member has had time to probe the name's first owner.
 fn clone_of_a_newcomer(kind: Kind) {
     let net = Network::new();
     let [one, two, three, four, five] = net.hosts();
@@ -48,7 +48,7 @@ fn clone_of_a_newcomer(kind: Kind) {
     together(PATIENCE, &[&a, &b, &c, &n]);
 }
 
-/// Nobody else is there who could vote.
+/// There are no other members to vote on the conflict.
 fn clones_at_once() {
     let net = Network::new();
     let hosts: [_; 3] = net.hosts();
@@ -64,7 +64,7 @@ fn clones_at_once() {
     assert_eq!(said.count(), 2);
 }
 
-/// As virtual machines do that reach the world through their hypervisor.
+/// Virtual machines behind their hypervisor's NAT often have the same address.
 fn one_address(kind: Kind) {
     let net = Network::new();
     let hosts: [_; 2] = net.hosts();

@@ -1,5 +1,5 @@
-//! Machines on a network of their own: each is a network namespace, and a switch connects them. Agents are watched
-//! through their logs, so that nothing wakes them but the network.
+//! The test network: each machine is a network namespace, connected by a bridge. Agents are observed through their logs, so that
+//! only network traffic wakes them.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -13,12 +13,12 @@ use rustix::process::Signal;
 use crate::common::agent::Kind;
 use crate::common::namespace::{AgentInside, Namespace};
 
-/// Longer than anything takes that has no limit of its own.
+/// The default timeout for waits that have no limit of their own.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
-/// In its own mounts, an agent sees the network's names.
+/// A wrapper script that mounts the test network's hosts file over `/etc/hosts`.
 const WITH_NAMES: &str = r#"mount --bind "$1" /etc/hosts && shift && exec "$@""#;
 
-/// A switch with two parts, between which nothing passes.
+/// A switch with two isolated segments.
 pub(crate) struct Network {
     switch: Namespace,
     ports: Cell<usize>,
@@ -71,7 +71,7 @@ impl Network {
         port
     }
 
-    /// Separates these machines from all others.
+    /// Partitions these machines from the rest.
     pub(crate) fn cut(&self, hosts: &[&Host]) {
         for host in hosts {
             self.switch
@@ -87,7 +87,7 @@ impl Network {
         }
     }
 
-    /// Gives an address a name, instead of the one that had it.
+    /// Points a host name at `ip`, replacing any previous mapping.
     pub(crate) fn set_name(&self, name: &str, ip: &str) {
         let hosts = format!("127.0.0.1 localhost\n{ip} {name}\n");
         fs::write(self.folder.path().join("hosts"), hosts).unwrap();
@@ -133,19 +133,19 @@ pub(crate) struct Host {
     pub(crate) inside: Namespace,
     port: String,
     folder: PathBuf,
-    /// What is added to the time since the machine has booted, in seconds.
+    /// Offset added to the boot time clock, in seconds.
     boot: Cell<i64>,
 }
 
 impl Host {
-    /// Starts an agent with this name and with flags that are separated by spaces, and waits until it serves.
+    /// Starts an agent with space-separated flags and waits until it is serving.
     pub(crate) fn start(&self, kind: Kind, name: &str, flags: &str) -> Node<'_> {
         let mut node = self.spawn(kind, name, flags);
         assert!(node.agent.serves(), "{name}: {}", node.agent.log());
         node
     }
 
-    /// Boots the machine: agents that start from now on see that.
+    /// Simulates a reboot by resetting the uptime that subsequently started agents see.
     pub(crate) fn boot(&self) {
         let uptime = fs::read_to_string("/proc/uptime").unwrap();
         let (seconds, _) = uptime.split_once('.').unwrap();
@@ -185,7 +185,7 @@ pub(crate) struct Node<'a> {
 }
 
 impl Node<'_> {
-    /// The members that are alive for this node, as its log tells.
+    /// The members that this node considers alive, according to its log.
     pub(crate) fn alive(&self) -> BTreeSet<String> {
         let mut alive = BTreeSet::new();
         for line in self.agent.log().lines() {
@@ -203,7 +203,7 @@ impl Node<'_> {
         alive
     }
 
-    /// What a command prints that asks this node.
+    /// Runs a CLI command against this node and returns its output.
     pub(crate) fn ask(&self, command: &str) -> String {
         let words: Vec<&str> = [Kind::Serfling.program()]
             .into_iter()
@@ -217,20 +217,20 @@ impl Node<'_> {
         until(text, PATIENCE, &[self], || self.agent.log().contains(text));
     }
 
-    /// Whether its process has not ended.
+    /// Whether the agent's process is still running.
     pub(crate) fn is_running(&self) -> bool {
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.agent.id())).unwrap();
         !stat.contains(") Z ")
     }
 
-    /// Has the agent leave, and waits for its end.
+    /// Makes the agent leave gracefully and waits for it to exit.
     pub(crate) fn leave(self) {
         self.agent.signal(Signal::INT);
         until("it has left", PATIENCE, &[&self], || !self.is_running());
     }
 }
 
-/// Waits until a condition holds. Otherwise shows the logs.
+/// Waits until a condition holds. On timeout, panics with the nodes' logs.
 pub(crate) fn until(
     what: &str,
     within: Duration,
@@ -255,7 +255,7 @@ fn names(nodes: &[&Node<'_>]) -> BTreeSet<String> {
     nodes.iter().map(|node| node.name.clone()).collect()
 }
 
-/// Waits until these nodes are one cluster, without anybody else, by their logs and then by their own words.
+/// Waits until exactly these nodes form a cluster, according to their logs and then their member lists.
 pub(crate) fn together(within: Duration, nodes: &[&Node<'_>]) {
     let all = names(nodes);
     until(&format!("{all:?} are together"), within, nodes, || {
@@ -267,7 +267,7 @@ pub(crate) fn together(within: Duration, nodes: &[&Node<'_>]) {
     });
 }
 
-/// Checks that after some time none of these nodes has heard of one of the others.
+/// Waits for `lasting`, then asserts that neither group lists a node of the other group as alive.
 pub(crate) fn apart(lasting: Duration, these: &[&Node<'_>], those: &[&Node<'_>]) {
     std::thread::sleep(lasting);
     for (ours, theirs) in [(these, those), (those, these)] {

@@ -1,4 +1,4 @@
-//! Sites that reach only the one in the middle, as with a VPN without routes between them.
+//! A hub-and-spoke network, such as a VPN with no routes between its sites.
 
 use std::time::{Duration, Instant};
 
@@ -9,9 +9,9 @@ use crate::why::drop_at;
 
 pub(crate) const CASES: &[(&str, Case)] = &[("a star", Mixed(star))];
 
-/// Comparisons of states bring an event too, but seldom within this time to all.
+/// Push/pull also delivers events, but rarely to all nodes within this time.
 const SOON: Duration = Duration::from_secs(8);
-/// So many events in a row don't reach all by chance.
+/// Enough consecutive deliveries to rule out chance.
 const EVENTS: usize = 10;
 
 fn star(kind: Kind) {
@@ -28,7 +28,7 @@ fn star(kind: Kind) {
     let all: Vec<_> = nodes.iter().collect();
     together(PATIENCE, &all);
     let (mut sent, mut in_a_row) = (0, 0);
-    // The one in the middle finds out by the pings that it relays.
+    // The hub learns the topology from the indirect pings that it relays.
     until("events reach all", 3 * PATIENCE, &all, || {
         sent += 1;
         let event = format!("deploy-{sent:03}");
@@ -42,7 +42,7 @@ fn star(kind: Kind) {
         in_a_row = if is_everywhere() { in_a_row + 1 } else { 0 };
         in_a_row == EVENTS
     });
-    // Serf's agent takes a member back only when it compares its state with the one in the middle, and chooses its partners at random.
+    // A Serf agent readmits a member only after a push/pull with the hub, and it picks its push/pull peers at random.
     let ours = || (nodes.iter().enumerate()).filter(|(at, _)| *at != 1 || kind == Serfling);
     until("our agents see all", 2 * PATIENCE, &all, || {
         ours().all(|(_, node)| node.alive().len() == nodes.len())

@@ -1,4 +1,4 @@
-//! Two clusters stay apart, whichever of their addresses are used again by the other one.
+//! Two clusters never merge, even if one reuses the other's addresses.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ pub(crate) const CASES: &[(&str, Case)] = &[
     ("two clusters that exchange addresses", Alone(exchanged)),
 ];
 
-/// Some times as long as it takes until somebody who failed is looked for.
+/// Several times the delay before a reconnect to a failed member.
 const LONG: Duration = Duration::from_secs(20);
 
 fn reused_while_running(kind: Kind) {
@@ -34,7 +34,7 @@ fn reused_while_running(kind: Kind) {
     let x = four.start(Serfling, "x", &eager);
     let y = two.start(kind, "y", "-join=10.0.0.4");
     together(PATIENCE, &[&x, &y]);
-    // Somebody who failed only just now may live, and is told so.
+    // A member that failed only recently may still be alive, so gossip is still sent to its address.
     let d = five.start(Serfling, "d", "-join=10.0.0.1");
     together(PATIENCE, &[&a, &c, &d]);
     apart(LONG, &[&a, &c, &d], &[&x, &y]);
@@ -62,8 +62,8 @@ fn start<'a>(net: &Network, host: &'a Host, kind: Kind, name: &str, join: &str) 
     host.start(kind, name, &flags)
 }
 
-/// One machine of each cluster has the address that one of the other cluster had. Everybody has a snapshot. Serf
-/// joins any node that answers at an address of its snapshot.
+/// One machine of each cluster takes over an address of the other cluster, and all nodes restart from snapshots. Serf joins any
+/// node that responds at an address in its snapshot.
 fn exchanged() {
     let net = Network::new();
     let [one, two, three, four, five, six] = net.hosts();

@@ -1,7 +1,9 @@
-//! What `serfling why` says of some forty troubles, after 5 and 30 seconds, asked on a healthy member and on the one in trouble, and once
-//! the trouble is over. No answer may be wrong; "inconclusive" is allowed, and counted.
+//! Checks the diagnosis of `serfling why` for about forty faults: after 5 and 30 seconds, on a healthy member and on the
+//! affected member, and after the fault has ended. No diagnosis may be wrong; "inconclusive" is allowed and is flagged in the
+//! output.
 //!
-//! `cargo test --test network -- trouble` runs them all, in some minutes. The usual tests have the quick ones, in `why.rs`.
+//! `cargo test --test network -- trouble` runs all cases, which takes several minutes. The default test run includes only the
+//! quick cases in `why.rs`.
 
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -14,18 +16,18 @@ use crate::common::agent::Kind::{Reference, Serfling};
 use crate::stage::{Host, Network, Node, PATIENCE, together, until};
 use crate::why::{Cluster, JOIN, drop_at, drop_packets, in_cluster, renumber, why};
 
-/// A trouble of the member `db`, or of others.
+/// A fault that affects the member `db` or its peers.
 struct Trouble {
-    /// Whom to ask about.
+    /// The member to diagnose.
     about: &'static str,
     make: fn(&mut Cluster<'_>),
-    /// The right causes, asked on a healthy member.
+    /// Acceptable causes when a healthy member is asked.
     here: &'static [&'static str],
-    /// The right causes, asked on the member itself, if its agent runs.
+    /// Acceptable causes when `db` is asked. Empty if its agent is not running.
     there: &'static [&'static str],
-    /// Ends the trouble.
+    /// Ends the fault.
     end: Option<fn(&mut Cluster<'_>)>,
-    /// The right causes after that.
+    /// Acceptable causes after the fault has ended.
     after: &'static [&'static str],
 }
 
@@ -127,7 +129,7 @@ pub(crate) const CASES: &[(&str, Case)] = &[
         Long(|| {
             check(&Trouble {
                 make: |it| {
-                    // Members learn in a second since when others run.
+                    // Give the members time to learn each other's start times.
                     std::thread::sleep(Duration::from_secs(5));
                     kill(it);
                     start(it);
@@ -662,7 +664,7 @@ fn check_with(serf: bool, trouble: &Trouble) {
     });
 }
 
-/// Asks after 5 and after 30 seconds, on n1 and on db.
+/// Runs `why` on n1 and on db, after 5 and after 30 seconds.
 fn ask_all(it: &Cluster<'_>, trouble: &Trouble, here: &[&str], there: &[&str]) {
     let (begin, mut wrong) = (Instant::now(), Vec::new());
     for seconds in [5, 30] {

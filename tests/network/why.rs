@@ -1,4 +1,5 @@
-//! `serfling why` names the cause of each trouble: here, each is made for one member of a cluster, or for one that accuses it.
+//! `serfling why` identifies the cause of each fault. Faults are injected at one member of a cluster, or at a member that
+//! suspects it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -39,14 +40,15 @@ pub(crate) const CASES: &[(&str, Case)] = &[
 
 pub(crate) const JOIN: &str = "-retry-join=10.0.0.1 -retry-interval=1s";
 
-/// The answer of the agent on a machine to `why`, in JSON.
+/// Runs `why` on a machine and returns its JSON output.
 pub(crate) fn why(host: &Host, name: &str) -> serde_json::Value {
     let words = [Serfling.program(), "why", "-format=json", name];
     let output = host.inside.command(&words).output().unwrap();
     serde_json::from_slice(&output.stdout).unwrap_or_default()
 }
 
-/// What `why` may say before enough was seen. The last three are true on a busy machine, which may hold up any member.
+/// Causes that `why` may report before it has enough evidence. The last three can be true on a busy machine, which may stall any
+/// member.
 const BEFORE: [&str; 8] = [
     "-",
     "healthy",
@@ -58,15 +60,15 @@ const BEFORE: [&str; 8] = [
     "faulty-observer",
 ];
 
-/// Longer than what a busy machine adds to the evidence counts: that is a minute.
+/// Longer than the one minute for which spurious evidence from a busy machine still counts.
 const EVIDENCE_LASTS: Duration = Duration::from_secs(150);
 
-/// Waits until the agent on a machine names this cause. It must not name a wrong one before.
+/// Waits until the agent on a machine reports `cause`. It must not report a wrong cause in the meantime.
 fn wait_cause(host: &Host, name: &str, cause: &str, nodes: &[&Node<'_>]) -> serde_json::Value {
     wait_cause_while(host, name, cause, nodes, || {})
 }
 
-/// The same. What makes the trouble visible is done before each look.
+/// Like `wait_cause`, but calls `show` before each check to make the fault observable.
 fn wait_cause_while(
     host: &Host,
     name: &str,
@@ -91,7 +93,8 @@ fn wait_cause_while(
         seen.keys()
     );
     assert!(known.is_ok(), "{cause}: {answer:#}");
-    // An agent that was stopped did hang, until it can say itself that it was held up. One that is replaced has ended first.
+    // Valid intermediate diagnoses: a suspended agent is unresponsive until it can report its own stall, and a replaced agent
+    // has stopped first.
     let before = [
         ("agent-unresponsive", "stalled"),
         ("agent-stopped", "key-mismatch"),
@@ -110,7 +113,7 @@ pub(crate) struct Cluster<'a> {
     pub(crate) net: &'a Network,
     pub(crate) hosts: &'a [Host; 4],
     pub(crate) nodes: Vec<Node<'a>>,
-    /// Another program on one of the machines.
+    /// An unrelated process on one of the machines.
     pub(crate) other: Option<Killed>,
 }
 
@@ -131,12 +134,12 @@ impl Cluster<'_> {
     }
 }
 
-/// Makes trouble for db, and waits until n1 names the cause.
+/// Injects a fault and waits until n1 reports `cause` for db.
 fn check(flags: &str, cause: &str, make: impl FnOnce(&mut Cluster<'_>)) -> serde_json::Value {
     check_kind(Serfling, flags, cause, make)
 }
 
-/// The same for an agent of this kind.
+/// Like `check`, with the given implementation for db.
 fn check_kind(
     kind: Kind,
     flags: &str,
@@ -182,14 +185,14 @@ pub(crate) fn in_cluster<T>(
     then(&mut cluster)
 }
 
-/// Drops what matches the rule on a machine, in both directions.
+/// Drops packets that match the rule on a machine, in both directions.
 pub(crate) fn drop_packets(host: &Host, rule: &str) {
     for hook in ["input", "output"] {
         drop_at(host, hook, rule);
     }
 }
 
-/// The same for one direction, `input` or `output`. The machine still reaches itself.
+/// Drops matching packets in one direction, `input` or `output`. Loopback traffic is unaffected.
 pub(crate) fn drop_at(host: &Host, hook: &str, rule: &str) {
     let chain = format!("add chain inet cut {hook} {{ type filter hook {hook} priority 0; }}");
     let interface = if hook == "input" {
@@ -235,7 +238,7 @@ fn killed_of_two() {
     wait_cause(&one, "b", "agent-stopped", &[&a, &b]);
 }
 
-/// It runs with another key from the start, so it never was a member.
+/// The node has the wrong key from the start, so it never becomes a member.
 fn stranger() {
     let net = Network::new();
     let [one, two] = net.hosts();
@@ -253,7 +256,7 @@ fn stranger() {
     });
 }
 
-/// It is back before anybody has declared it failed, which takes half a minute with these times.
+/// The node restarts before it is declared failed, which takes half a minute with this profile.
 fn restarted() {
     let answer = check("-profile=wan", "agent-stopped", |it| {
         it.db().agent.signal(Signal::KILL);
@@ -274,7 +277,7 @@ fn paused() {
     assert_eq!(answer["failures"], 1, "{answer:#}");
 }
 
-/// Others get more of the processor than db.
+/// Simulates CPU starvation of db.
 fn busy() {
     check("", "stalled", |it| {
         for _ in 0..12 {
@@ -292,7 +295,7 @@ fn udp_dropped() {
     });
 }
 
-/// As in a tunnel with a smaller MTU than others believe.
+/// Simulates a tunnel whose MTU is smaller than the peers assume.
 fn large_dropped() {
     // The best evidence is a push/pull that hangs, so the state must not compress well, and push/pulls must be frequent.
     let tag: String = (1..=50_u32)
@@ -303,7 +306,7 @@ fn large_dropped() {
     let flags = format!("-tag=long={tag} -config-file={}", config.path().display());
     in_cluster(Serfling, &flags, |it| {
         drop_packets(&it.hosts[3], "meta length gt 500");
-        // A ping is large only if there is news for the same packet, which is sent soon.
+        // A ping is large only if it piggybacks pending broadcasts, and those drain quickly.
         let news = format!("event -coalesce=false news {}", "x".repeat(400));
         let show = || (0..10).for_each(|_| drop(it.nodes[0].ask(&news)));
         wait_cause_while(&it.hosts[0], "db", "large-packets-dropped", &it.all(), show);
@@ -321,7 +324,7 @@ fn refuses() {
         let rules = "add table inet cut; add chain inet cut input { type filter hook input priority 0; }; \
                      add rule inet cut input ip protocol tcp reject with tcp reset; add rule inet cut input reject";
         it.hosts[3].inside.run(&["nft", rules]);
-        // Until it is heard, its machine seems to run without an agent.
+        // Until its packets are received, the host appears to be up without an agent.
         it.wait_failed();
     });
 }
@@ -346,7 +349,7 @@ fn accuser() {
     assert!(verdict.contains("n3"), "{answer:#}");
 }
 
-/// The agent on the machine without a network is asked about itself.
+/// Asks the disconnected agent about itself.
 fn cut_off() {
     let net = Network::new();
     let [one, two, three] = net.hosts();
@@ -356,7 +359,7 @@ fn cut_off() {
     together(PATIENCE, &[&a, &b, &c]);
     net.cut(&[&three]);
     wait_cause(&three, "c", "isolated", &[&a, &b, &c]);
-    // It can't know that the others are well.
+    // The isolated node cannot know that its peers are healthy.
     wait_cause(&three, "a", "isolated", &[&a, &b, &c]);
 }
 
@@ -381,7 +384,7 @@ fn moved_unannounced() {
     wait_cause(&one, "c", "address-mismatch", &[&a, &b, &c]);
 }
 
-/// A machine is installed anew, with another name.
+/// The machine is reinstalled under a different name.
 fn address_taken() {
     check("", "address-reused", |it| {
         it.db().agent.signal(Signal::KILL);

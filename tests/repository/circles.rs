@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use regex::Regex;
 
-/// A module or another item, by the names that lead to it from the crate's root.
+/// The path of a module or other item from the crate root.
 type Item = Vec<String>;
 
 /// The paths that each module uses, without its tests, and whether it re-exports them.
@@ -36,7 +36,7 @@ impl Modules {
         Self(modules)
     }
 
-    /// The item that a path in the code of a module names; `None` if it belongs to another crate.
+    /// Resolves a path used in `module` to an absolute path. Returns `None` for other crates.
     fn absolute(&self, module: &Item, path: &str) -> Option<Item> {
         let mut names = path
             .split("::")
@@ -59,7 +59,7 @@ impl Modules {
         Some(item)
     }
 
-    /// The module that contains an item, also if another one re-exports it.
+    /// The module that defines an item, following re-exports.
     fn home(&self, item: &Item) -> Option<Item> {
         let module = (0..=item.len()).rev().map(|length| item[..length].to_vec());
         let module = module
@@ -118,7 +118,7 @@ fn uses(code: &str) -> Vec<(bool, String)> {
     imports.chain(others).collect()
 }
 
-/// The single paths of an import such as `super::{a, b::{c, d}}`.
+/// Expands an import tree such as `super::{a, b::{c, d}}` into individual paths.
 fn branches(tree: &str) -> Vec<String> {
     let Some((stem, rest)) = tree.split_once('{') else {
         let path = tree.split(" as ").next().unwrap().trim();
@@ -142,7 +142,7 @@ fn branches(tree: &str) -> Vec<String> {
     paths.map(|path| format!("{}{path}", stem.trim())).collect()
 }
 
-/// The names that import each other in circles, or lie between two circles.
+/// The modules that are part of an import cycle or lie on a path between two cycles.
 fn circles(mut ties: BTreeMap<String, BTreeSet<String>>) -> BTreeSet<String> {
     loop {
         let before = ties.clone();
@@ -164,7 +164,7 @@ fn modules_have_no_import_cycles() {
 }
 
 #[test]
-fn a_circle_is_found() {
+fn import_cycle_is_detected() {
     let ties = |pairs: &[(&str, &str)]| {
         let mut ties = BTreeMap::<String, BTreeSet<String>>::new();
         for (from, to) in pairs {

@@ -1,5 +1,5 @@
-//! Runs the commands of the documentation: the README's blocks in common shells, and every example of help and manual.
-//! Each runs in a separate network, with the addresses that it mentions.
+//! Runs the commands in the documentation: the README's code blocks in common shells, and every example in the help and man
+//! pages. Each runs in its own network namespace, with the addresses that it mentions.
 
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use crate::common::mounts::with_own_mounts;
 use crate::common::namespace::Namespace;
 use crate::common::{Group, Killed, needs, wait_for};
 
-/// How to run a block in each shell, without the user's settings and up to the first error.
+/// Shells and flags for running a block without user settings, both with and without exiting on the first error.
 const SHELLS: [(&str, &str); 6] = [
     ("bash", "-c"),
     ("bash", "-ec"),
@@ -36,7 +36,7 @@ fn blocks(page: &'static str, heading: &str) -> Vec<&'static str> {
     shell_blocks(section).collect()
 }
 
-/// Runs a text in a shell inside the namespace.
+/// Runs a script in a shell inside the namespace.
 fn shell(
     namespace: &Namespace,
     shell: (&str, &str),
@@ -55,7 +55,7 @@ fn shell(
     command.output().unwrap()
 }
 
-/// All pages for people, with their paths.
+/// The paths and contents of all Markdown pages.
 fn pages() -> Vec<(PathBuf, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let folders = ["", "docs", "benches", "tests"]
@@ -69,7 +69,7 @@ fn pages() -> Vec<(PathBuf, String)> {
     pages.map(with_text).collect()
 }
 
-/// An interactive zsh takes a comment for arguments. The port of the HTTP API is no agent's RPC port.
+/// Interactive zsh treats comments as arguments, so blocks must not contain any. Blocks also must not use the HTTP port for RPC.
 #[test]
 fn every_block_can_be_pasted_into_a_terminal() {
     let mut lines = 0;
@@ -84,7 +84,7 @@ fn every_block_can_be_pasted_into_a_terminal() {
     assert!(lines > 50, "{lines}");
 }
 
-/// The anchor of a heading, as web pages of Markdown have it.
+/// The anchor that Markdown renderers generate for a heading.
 fn anchor(heading: &str) -> String {
     let is_kept = |char: &char| char.is_alphanumeric() || matches!(char, ' ' | '-' | '_');
     let text: String = heading.trim().chars().filter(is_kept).collect();
@@ -92,10 +92,10 @@ fn anchor(heading: &str) -> String {
 }
 
 #[test]
-fn every_link_leads_somewhere() {
+fn all_documentation_links_resolve() {
     let mut links = 0;
     for (file, text) in pages() {
-        // Code has brackets too.
+        // Skip code blocks, which may contain link-like brackets.
         let prose = text.split("```").step_by(2).collect::<String>();
         for link in prose.split("](").skip(1) {
             let (link, _) = link.split_once(')').unwrap();
@@ -121,8 +121,8 @@ fn every_link_leads_somewhere() {
 }
 
 #[test]
-fn the_cluster_of_three_works_in_every_shell() {
-    // People have time to repeat a command that comes too soon on a busy machine.
+fn three_node_tutorial_works_in_every_shell() {
+    // Extend the timeouts. On a busy machine, a reader would simply repeat the command.
     let block = blocks(README, "Try a three-node cluster").concat();
     let patient = block
         .replace(" -wait=3", " -wait=3 -timeout=60s")
@@ -131,12 +131,12 @@ fn the_cluster_of_three_works_in_every_shell() {
     let patient = &*patient;
     std::thread::scope(|scope| {
         for shell in SHELLS {
-            scope.spawn(move || a_cluster_of_three_works(shell, patient));
+            scope.spawn(move || run_three_node_tutorial(shell, patient));
         }
     });
 }
 
-fn a_cluster_of_three_works((program, flags): (&str, &str), block: &str) {
+fn run_three_node_tutorial((program, flags): (&str, &str), block: &str) {
     let (namespace, folder) = (Namespace::new(), tempfile::tempdir().unwrap());
     let output = shell(&namespace, (program, flags), block, folder.path(), &path());
     let said = String::from_utf8_lossy(&output.stdout);
@@ -162,7 +162,7 @@ fn a_cluster_of_three_works((program, flags): (&str, &str), block: &str) {
 }
 
 #[test]
-fn the_cluster_of_three_ends_by_itself_without_the_program() {
+fn three_node_tutorial_fails_fast_without_the_binary() {
     let (namespace, folder) = (Namespace::new(), tempfile::tempdir().unwrap());
     let block = blocks(README, "Try a three-node cluster")[0];
     let output = shell(
@@ -177,7 +177,7 @@ fn the_cluster_of_three_ends_by_itself_without_the_program() {
 }
 
 #[test]
-fn the_readme_s_first_commands_work() {
+fn readme_quick_start_works() {
     // `tests/scripts/fresh` runs these two.
     let all: Vec<_> = shell_blocks(README).map(str::trim).collect();
     let first = "cargo run --release -- agent -http-addr=127.0.0.1";
@@ -215,7 +215,7 @@ fn the_readme_s_first_commands_work() {
         "{output:?}"
     );
     let log = || std::fs::read_to_string(folder.path().join("log")).unwrap();
-    // The agent prints the address that the README has.
+    // The agent prints the URL that the README gives.
     let page = "http://127.0.0.1:7374/ui/";
     assert!(README.contains(page) && log().contains(&format!("Status page: {page}\n")));
     wait_for("the event is logged", || {
@@ -226,12 +226,15 @@ fn the_readme_s_first_commands_work() {
     assert_eq!(agent.0.wait().unwrap().code(), Some(0));
 }
 
-/// Both machines are addresses of one, and the service is started as its unit does. The block writes into an `/etc` of its own.
+/// The two machines are simulated by two addresses on one host, and the service is started as its unit would start it. The block
+/// writes to a private `/etc`.
 #[test]
-fn two_machines_are_a_cluster() {
-    with_own_mounts("documentation::two_machines_are_a_cluster", || {
-        let (namespace, folder) = (Namespace::new(), tempfile::tempdir().unwrap());
-        let setup = r#"
+fn readme_two_machine_setup_forms_a_cluster() {
+    with_own_mounts(
+        "documentation::readme_two_machine_setup_forms_a_cluster",
+        || {
+            let (namespace, folder) = (Namespace::new(), tempfile::tempdir().unwrap());
+            let setup = r#"
             mkdir -p etc/serfling
             cp "$DIST/agent.json" "$DIST/secrets.json" etc/serfling
             sed -i '/snapshot_path/d' etc/serfling/agent.json
@@ -248,27 +251,28 @@ fn two_machines_are_a_cluster() {
                 start -node=two -bind=10.0.0.2 -rpc-addr=127.0.0.1:7473
                 start -node=one -bind=10.0.0.1
             }"#;
-        let key = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=";
-        let block = blocks(README, "Connect two machines")[0].replace("KEY", key);
-        let text = format!("{setup}\n{block}\ntouch joined; wait");
-        let mut command = namespace.command(&["dash", "-ec", &text]);
-        command
-            .current_dir(folder.path())
-            .env("PATH", path())
-            .env("DIST", concat!(env!("CARGO_MANIFEST_DIR"), "/dist"))
-            .stdin(Stdio::null());
-        let _running = Group(command.process_group(0).spawn().unwrap());
-        wait_for("both", || folder.path().join("joined").exists());
-    });
+            let key = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=";
+            let block = blocks(README, "Connect two machines")[0].replace("KEY", key);
+            let text = format!("{setup}\n{block}\ntouch joined; wait");
+            let mut command = namespace.command(&["dash", "-ec", &text]);
+            command
+                .current_dir(folder.path())
+                .env("PATH", path())
+                .env("DIST", concat!(env!("CARGO_MANIFEST_DIR"), "/dist"))
+                .stdin(Stdio::null());
+            let _running = Group(command.process_group(0).spawn().unwrap());
+            wait_for("both", || folder.path().join("joined").exists());
+        },
+    );
 }
 
-/// The block writes into an `/etc` of its own.
+/// The block writes to a private `/etc`.
 #[test]
-fn a_member_answers_to_its_name() {
+fn dns_guide_resolves_member_name() {
     for program in ["dig", "dnsmasq", "ping"] {
         needs::program(program);
     }
-    with_own_mounts("documentation::a_member_answers_to_its_name", || {
+    with_own_mounts("documentation::dns_guide_resolves_member_name", || {
         let (namespace, folder) = (Namespace::new(), tempfile::tempdir().unwrap());
         namespace.add_interface("lan");
         namespace.ip("address add 10.7.0.1/24 dev lan");
@@ -295,7 +299,8 @@ fn a_member_answers_to_its_name() {
     });
 }
 
-/// The text of `shell` in a cluster with Serf's agent, at the addresses of the pages. Streams end after a while.
+/// A script prelude that starts a mixed cluster at the addresses used in the documentation. Streaming requests time out after a
+/// few seconds.
 const BESIDE: &str = "
 for address in 10.0.0.1 10.0.0.2; do ip address add $address/32 dev lo; done
 serfling agent -node=web1 -bind=10.0.0.1 -rpc-addr=0.0.0.0:7373 -http-addr=127.0.0.1 >/dev/null &
@@ -308,7 +313,7 @@ curl() { command curl --silent --show-error --fail --max-time 4 \"$@\" || [ $? =
 sudo() { \"$@\"; }
 ";
 
-/// Pages whose blocks need nothing but a cluster, and what one of them prints at least.
+/// Runs the blocks that need only a cluster, and checks each for a piece of expected output.
 #[test]
 fn requests_comparisons_and_load_tests_work_as_written() {
     needs::program("curl");
@@ -325,7 +330,7 @@ fn requests_comparisons_and_load_tests_work_as_written() {
         (views, ""),
     ] {
         let (namespace, folder) = (Namespace::new(), tempfile::tempdir().unwrap());
-        // The figures don't matter here.
+        // Shorten the runs, because the measurements do not matter here.
         let brief = block
             .replace("-duration=5s", "-duration=1s")
             .replace("-listen=10.0.0.2:7373", "-listen=10.0.0.2:7573")
@@ -343,7 +348,7 @@ fn requests_comparisons_and_load_tests_work_as_written() {
     }
 }
 
-/// The blocks of commands on each page, and who runs them. A new block needs somebody too.
+/// The number of shell blocks on each page, and the tests that run them. Every new block needs a test too.
 const RUNNERS: &[(&str, usize, &str)] = &[
     (
         "README.md",
@@ -375,7 +380,7 @@ const RUNNERS: &[(&str, usize, &str)] = &[
 ];
 
 #[test]
-fn somebody_runs_each_block_of_commands() {
+fn every_shell_block_has_a_runner() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut counted = Vec::new();
     for (file, text) in pages() {
@@ -391,7 +396,10 @@ fn somebody_runs_each_block_of_commands() {
         .map(|(page, count, _)| ((*page).to_owned(), *count))
         .collect();
     known.sort();
-    assert_eq!(counted, known, "who runs the new block?");
+    assert_eq!(
+        counted, known,
+        "every shell block must be listed in RUNNERS"
+    );
     let runners = RUNNERS
         .iter()
         .flat_map(|(_, _, runners)| runners.split(' '));
@@ -400,15 +408,15 @@ fn somebody_runs_each_block_of_commands() {
     }
 }
 
-/// The expected end of an example.
+/// How an example is expected to finish.
 enum Ends {
-    /// It ends with this exit code.
+    /// The example exits with this code.
     With(i32),
-    /// It runs until it is stopped. Its output contains this text once it works.
+    /// The example runs until it is stopped, and prints this text once it is working.
     OnceItSays(&'static str),
 }
 
-/// The conditions under which each example of the help does what its text says.
+/// The success condition for an example from the help.
 fn ending(line: &str) -> Ends {
     match line.split(' ').next().unwrap_or_default() {
         "agent" if !line.contains("-check") => Ends::OnceItSays("Serf agent running!"),
@@ -497,7 +505,7 @@ fn start_cluster(namespace: &Namespace, folder: &Path, command: &str) -> Group {
 fn run_example(namespace: &Namespace, folder: &Path, line: &str) {
     let text = format!("exec serfling {line}");
     match ending(line) {
-        // Nodes need a few seconds to measure coordinates and to hear of each other, and an answer may be late.
+        // Retry, because nodes need a few seconds to learn coordinates and membership, and a response may be late.
         Ends::With(0)
             if ["rtt ", "reachability", "keys "]
                 .iter()

@@ -1,4 +1,4 @@
-//! What the repository says and ships: its rooms, documentation, recipes and generated files.
+//! Checks of the repository itself: module layering, documentation, recipes, packaging and generated files.
 
 #![allow(
     clippy::expect_used,

@@ -1,4 +1,4 @@
-//! Runs the recipes of `examples/` with both kinds of agents.
+//! Runs the recipes in `examples/` with both Serf and serfling agents.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -17,7 +17,7 @@ fn recipe(name: &str) -> String {
     format!("{}/examples/{name}", env!("CARGO_MANIFEST_DIR"))
 }
 
-/// A member with its own address on the loopback network.
+/// Starts a member with `role` and `port` tags that joins the load balancer's agent.
 fn member(balancer: &Agent, name: &str, role: &str, port: u16) -> Agent {
     let arguments = [
         format!("-node={name}"),
@@ -132,7 +132,7 @@ fn a_load_balancer_has_the_servers_that_live() {
 }
 
 #[test]
-fn a_router_runs_the_program_called_like_the_event() {
+fn router_dispatches_to_handler_named_after_event() {
     for kind in Kind::BOTH {
         let folder = tempfile::tempdir().unwrap();
         let handlers = folder.path().join("handlers");

@@ -1,4 +1,4 @@
-//! `dist/release`, as far as it can be checked without building: what it packs exists, and the documentation offers what it makes.
+//! Checks `dist/release` without building: every packaged file exists, and the documentation lists every artifact.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::process::Command;
 
 const SCRIPT: &str = include_str!("../../dist/release");
 
-/// The columns of each line in the script's table of machines.
+/// The columns of each row in the script's table of targets.
 fn machines() -> Vec<Vec<&'static str>> {
     let (_, table) = SCRIPT.split_once("\nmachines=\"\n").unwrap();
     let lines = table.split("\n\"").next().unwrap().lines();
@@ -16,7 +16,7 @@ fn machines() -> Vec<Vec<&'static str>> {
 }
 
 #[test]
-fn the_documentation_names_every_file_of_a_release() {
+fn documentation_lists_every_release_artifact() {
     let page = include_str!("../../docs/install.md");
     let (_, section) = page.split_once("\n## Install from a release\n").unwrap();
     let section = section.split("\n## ").next().unwrap();
@@ -68,9 +68,9 @@ fn every_packed_file_exists() {
     assert!(files > 10, "{files}");
 }
 
-/// A release's page shows each of their lines as a line.
+/// The release page renders every line break, so paragraphs must be unwrapped.
 #[test]
-fn the_notes_have_a_line_for_each_paragraph() {
+fn release_notes_have_one_line_per_paragraph() {
     let (_, rest) = SCRIPT.split_once("\nnotes() {\n").unwrap();
     let (notes, _) = rest.split_once("\n}\n").unwrap();
     let folder = tempfile::tempdir().unwrap();
@@ -91,7 +91,7 @@ fn the_notes_have_a_line_for_each_paragraph() {
     );
 }
 
-/// Without one, a cluster that restarts as a whole takes recorded events for new ones.
+/// Without a snapshot, a cluster that restarts entirely would accept replayed events as new.
 #[test]
 fn every_package_has_a_snapshot() {
     for config in [
@@ -101,7 +101,7 @@ fn every_package_has_a_snapshot() {
     ] {
         let config: serde_json::Value = serde_json::from_str(config).unwrap();
         assert!(config["snapshot_path"].is_string(), "{config}");
-        // Otherwise it is forgotten when the service stops.
+        // Otherwise the node would not rejoin after its service is stopped.
         assert_eq!(config["rejoin_after_leave"], true);
     }
 }

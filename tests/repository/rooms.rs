@@ -1,9 +1,9 @@
-//! Checks the sources: which rooms import each other, and which code reads a clock or does I/O.
+//! Architecture checks on the source code: module layering, and which code may read a clock or perform I/O.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-/// The rooms from the lowest to the highest. Each may import only the earlier rooms that its line names.
+/// The top-level modules, from the lowest layer to the highest. Each may import only the lower modules that are listed for it.
 const ROOMS: [(&str, &[&str]); 17] = [
     ("util", &[]),
     ("model", &["util"]),
@@ -39,7 +39,7 @@ fn source() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("src")
 }
 
-/// The source files of a room with their code, without tests.
+/// The source files of a module and their code, excluding tests.
 fn sources(room: &str) -> Vec<(PathBuf, String)> {
     let file = source().join(room).with_extension("rs");
     let mut files: Vec<_> = file.exists().then_some(file).into_iter().collect();
@@ -66,7 +66,7 @@ fn sources(room: &str) -> Vec<(PathBuf, String)> {
     files.into_iter().map(code).collect()
 }
 
-/// The rooms that the code mentions.
+/// The top-level modules that the code refers to.
 fn imports(code: &str) -> BTreeSet<&str> {
     let rest = code.split("crate::").skip(1);
     rest.filter_map(|rest| {
@@ -78,7 +78,7 @@ fn imports(code: &str) -> BTreeSet<&str> {
 }
 
 #[test]
-fn each_room_imports_only_what_is_below_it() {
+fn modules_import_only_lower_layers() {
     for (at, (room, allowed)) in ROOMS.iter().enumerate() {
         let below: BTreeSet<_> = ROOMS[..at].iter().map(|(room, _)| *room).collect();
         assert!(allowed.iter().all(|other| below.contains(other)), "{room}");
@@ -96,9 +96,9 @@ fn each_room_imports_only_what_is_below_it() {
 }
 
 #[test]
-fn no_room_is_forgotten() {
+fn every_module_is_assigned_a_layer() {
     let known: BTreeSet<_> = ROOMS.iter().map(|(room, _)| (*room).to_owned()).collect();
-    // The command line may import everything.
+    // The CLI and the crate roots may import everything.
     let top = ["cli", "lib", "main"].map(str::to_owned);
     for entry in std::fs::read_dir(source()).unwrap() {
         let path = entry.unwrap().path();
@@ -110,7 +110,7 @@ fn no_room_is_forgotten() {
 /// The wall clock is read for the log's timestamps, and once at startup to interpret the times in the snapshot. A jump of the
 /// clock therefore cannot affect a running cluster or a client.
 #[test]
-fn the_time_of_day_is_for_people_only() {
+fn wall_clock_is_read_only_for_logging() {
     const CLOCKS: [&str; 4] = ["SystemTime", "Timestamp::now", "Zoned::now", "UNIX_EPOCH"];
     for room in ROOMS.iter().map(|(room, _)| *room).chain(["cli"]) {
         for (file, code) in sources(room) {
@@ -121,9 +121,9 @@ fn the_time_of_day_is_for_people_only() {
     }
 }
 
-/// The cores get the time as an argument, so neither jumps of the wall clock nor a slow machine affect them.
+/// The sans-I/O cores take the time as an argument, so neither clock jumps nor a slow machine affect them.
 #[test]
-fn the_cores_read_no_clock_and_touch_no_socket_and_no_file() {
+fn protocol_cores_are_sans_io() {
     const FORBIDDEN: [&str; 9] = [
         "Instant::now",
         "SystemTime",
@@ -151,7 +151,7 @@ fn the_cores_read_no_clock_and_touch_no_socket_and_no_file() {
         "sessions",
     ];
     let mut files: Vec<_> = CORES.iter().flat_map(|room| sources(room)).collect();
-    // The room `node`, without the part that drives it.
+    // The `node` module, excluding the event loop that drives it.
     let glue = source().join("node/mod.rs");
     let glue = sources("node").into_iter().find(|(file, _)| *file == glue);
     files.push(glue.expect("the glue is in this file"));
@@ -164,9 +164,9 @@ fn the_cores_read_no_clock_and_touch_no_socket_and_no_file() {
     }
 }
 
-/// The files to which CONTRIBUTING.md leads are there.
+/// Every file that CONTRIBUTING.md refers to exists.
 #[test]
-fn a_contributor_finds_the_files() {
+fn files_mentioned_in_contributing_exist() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let text = std::fs::read_to_string(root.join("CONTRIBUTING.md")).unwrap();
     let file = regex::Regex::new(r"`((?:\w+/)+\w+\.(?:rs|txt|md))`").unwrap();
@@ -181,7 +181,7 @@ fn a_contributor_finds_the_files() {
 
 /// Every test that `tests/security-claims.md` cites exists.
 #[test]
-fn each_claim_about_security_has_its_test() {
+fn tests_cited_by_security_claims_exist() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let text = std::fs::read_to_string(root.join("tests/security-claims.md")).unwrap();
     let (mut code, mut folders) = (String::new(), vec![source(), root.join("tests")]);
@@ -195,7 +195,7 @@ fn each_claim_about_security_has_its_test() {
             }
         }
     }
-    // Configuration keys have fewer words.
+    // Test names have at least five words, which distinguishes them from configuration options.
     let test = regex::Regex::new(r"`([a-z0-9]+(?:_[a-z0-9]+){4,})`").unwrap();
     let mut count = 0;
     for (_, [named]) in test.captures_iter(&text).map(|found| found.extract()) {

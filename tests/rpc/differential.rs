@@ -1,8 +1,8 @@
-//! Runs the same conversations with Serf agent and with ours, and compares the answers byte for byte.
+//! Differential tests: runs the same RPC conversations against Serf and serfling, and compares the responses byte for byte.
 //!
-//! Both agents run on the same ports, one after the other, so almost no part of the answers needs masking. Maps that
-//! Serf sends in random order (tags, keys, messages, statistics) are sorted on both sides; for statistics and
-//! log lines only the form is compared. For intended differences, a conversation contains both answers.
+//! The two agents run on the same ports, one after the other, so very little needs masking. Maps that Serf sends in random order
+//! (tags, keys, messages, statistics) are sorted on both sides, and statistics and log lines are compared by shape only. For an
+//! intended difference, the conversation specifies both responses.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -33,11 +33,11 @@ const ENCRYPTED: Setup = Setup {
     config: None,
 };
 
-/// How long Serf must be silent before its answer counts as complete, by default.
+/// Default time for which Serf must be silent before its response counts as complete.
 const SETTLE: Duration = Duration::from_millis(120);
 /// How long to wait for data that must not arrive.
 const QUIET: Duration = Duration::from_millis(40);
-/// Number of conversations at once, as most of their time is spent waiting.
+/// Number of concurrent conversations. They spend most of their time waiting.
 const AT_ONCE: usize = 4;
 
 /// A message to the agent.
@@ -49,7 +49,7 @@ struct Step {
     differs: Option<Difference>,
 }
 
-/// Data of Serf to wait for, without a limit, before it must be silent.
+/// The output to await from Serf before the silence period starts.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Awaited {
     /// This many objects.
@@ -69,7 +69,7 @@ impl Awaited {
     }
 }
 
-/// An intended difference: for each agent a check of the received objects, and whether the connection ends.
+/// An intended difference. Each agent has a predicate on the received objects and on whether the connection was closed.
 struct Difference {
     reference: fn(&[Value], bool) -> bool,
     serfling: fn(&[Value], bool) -> bool,
@@ -111,12 +111,12 @@ impl Script {
         self.raw(name.get(..name.len().min(160)).unwrap_or(command), bytes)
     }
 
-    /// The previous step causes a record of a stream, after its own answer.
+    /// Expects a stream record in addition to the previous step's response.
     fn causes_record(&mut self) -> &mut Self {
         self.awaits(Awaited::Objects(3))
     }
 
-    /// Waits for this after the previous step, or for the end of the connection.
+    /// After the previous step, waits for `awaited` or for the connection to close.
     fn awaits(&mut self, awaited: Awaited) -> &mut Self {
         if let Some(step) = self.steps.last_mut() {
             step.awaited = awaited;
@@ -124,12 +124,12 @@ impl Script {
         self
     }
 
-    /// The previous step ends a query.
+    /// After the previous step, waits until the query completes.
     fn until_done(&mut self) -> &mut Self {
         self.awaits(Awaited::Done)
     }
 
-    /// Serf may need this long for the previous step.
+    /// Sets the silence period of the previous step, for requests on which Serf is slow.
     fn within(&mut self, settle: Duration) -> &mut Self {
         if let Some(step) = self.steps.last_mut() {
             step.settle = settle;
@@ -137,7 +137,7 @@ impl Script {
         self
     }
 
-    /// The answers to the previous step differ on purpose.
+    /// Marks the responses to the previous step as intentionally different.
     fn differs(
         &mut self,
         reference: fn(&[Value], bool) -> bool,
@@ -153,7 +153,7 @@ impl Script {
     }
 }
 
-/// The agent's answer to a step.
+/// The agent's output for one step.
 #[derive(Debug, Clone, PartialEq)]
 struct Answer {
     objects: Vec<Value>,
@@ -186,7 +186,7 @@ fn masked(value: &Value, within: &str) -> Value {
         }
         Value::Array(items) => Value::Array(items.iter().map(|item| masked(item, "")).collect()),
         Value::String(text) => {
-            // The system's errors have different wording.
+            // OS errors are worded differently.
             let text = text.as_str().unwrap_or_default();
             if let Some((start, _)) = text.split_once("lookup ") {
                 return format!("{start}lookup").into();
@@ -250,7 +250,7 @@ fn answers(agent: &Agent, script: &Script, expected: Option<&[Answer]>) -> Vec<A
             .and_then(|expected| expected.get(number))
             .filter(|_| step.differs.is_none());
         match expected {
-            // Serf's answer tells how much to expect.
+            // Serf's response determines how many objects to expect.
             Some(expected) => {
                 while objects.len() < expected.objects.len()
                     && let Some((value, _)) = client.try_read(PATIENCE)
@@ -271,7 +271,7 @@ fn answers(agent: &Agent, script: &Script, expected: Option<&[Answer]>) -> Vec<A
                 };
                 while let Some((value, _)) = client.try_read(patience(&objects)) {
                     objects.push(value);
-                    drop_reply_from_nobody(&mut objects);
+                    drop_reply_without_sender(&mut objects);
                 }
             }
         }
@@ -282,9 +282,9 @@ fn answers(agent: &Agent, script: &Script, expected: Option<&[Answer]>) -> Vec<A
     answers
 }
 
-/// At a query's deadline Serf may report acks and answers without a sender, as it reads from channels that
-/// were closed a moment before its own timer.
-fn drop_reply_from_nobody(objects: &mut Vec<Value>) {
+/// At a query's deadline, Serf may report acks and responses with an empty sender, because it reads from channels that were
+/// closed just before its own timer fired.
+fn drop_reply_without_sender(objects: &mut Vec<Value>) {
     let slip = objects.last().is_some_and(|record| {
         let kind = field(record, "Type").and_then(Value::as_str);
         let from = field(record, "From").and_then(Value::as_str);
@@ -296,7 +296,7 @@ fn drop_reply_from_nobody(objects: &mut Vec<Value>) {
     }
 }
 
-/// Whether the agent ends the connection within this time.
+/// Whether the agent closes the connection within the given time.
 fn has_ended(client: &mut RawClient, within: Duration) -> bool {
     let mut byte = [0; 1];
     client
@@ -309,7 +309,7 @@ fn has_ended(client: &mut RawClient, within: Duration) -> bool {
     }
 }
 
-/// Has both agents hold these conversations. They must answer alike.
+/// Runs the conversations against both agents and asserts that the responses match.
 fn compare(setup: Setup, scripts: &[(&str, Script)]) {
     let compared: usize = scripts.iter().map(|(_, script)| script.steps.len()).sum();
     let (waiting, failures) = (Mutex::new(scripts.iter()), Mutex::new(Vec::new()));
@@ -333,7 +333,7 @@ fn compare(setup: Setup, scripts: &[(&str, Script)]) {
     );
 }
 
-/// The steps of a conversation that the agents answer differently, unless that is intended.
+/// The steps of a conversation whose responses differ unintentionally.
 fn differences(setup: Setup, title: &str, script: &Script) -> Vec<String> {
     let mut agent = Agent::start_with(Kind::Reference, setup.arguments, setup.config);
     wait_join(&agent);
@@ -370,7 +370,7 @@ fn differences(setup: Setup, title: &str, script: &Script) -> Vec<String> {
     failures
 }
 
-/// Waits until an agent has reported its own join, about a second after its start, so that no stream gets it.
+/// Waits until an agent has emitted its own join event, about a second after startup, so that no stream receives it.
 fn wait_join(agent: &Agent) {
     wait_for("its own join", || {
         agent.log().contains("Received event: member-join")
@@ -394,7 +394,7 @@ fn messages(answer: &Answer) -> Vec<(Option<u64>, Vec<Vec<u8>>)> {
     messages
 }
 
-/// Our agent on Serf's ports.
+/// Starts serfling on the ports that Serf used.
 fn start_on((rpc_port, gossip_port): (u16, u16), setup: Setup) -> Agent {
     let rpc = format!("-rpc-addr=127.0.0.1:{rpc_port}");
     let bind = format!("-bind=127.0.0.1:{gossip_port}");
@@ -408,7 +408,7 @@ fn start_on((rpc_port, gossip_port): (u16, u16), setup: Setup) -> Agent {
         ..Surroundings::default()
     };
     let (folder, ports) = (tempfile::tempdir().unwrap(), (rpc_port, gossip_port));
-    Agent::start_among(folder, Kind::Serfling, &arguments, surroundings, ports)
+    Agent::start_in_environment(folder, Kind::Serfling, &arguments, surroundings, ports)
 }
 
 fn key(text: &str) -> Option<Value> {
@@ -458,7 +458,7 @@ fn query(name: &str, more: &[(&str, Value)]) -> Option<Value> {
 }
 
 #[test]
-fn requests_of_every_command() {
+fn command_responses_match_serf() {
     let mut members = Script::after_handshake();
     members.call("members", None);
     for (name, status, by_tags) in [
@@ -594,7 +594,7 @@ fn requests_of_every_command() {
 }
 
 #[test]
-fn order_of_the_conversation() {
+fn handshake_and_auth_ordering_matches_serf() {
     let version = |version: i64| Some(map([("Version", version.into())]));
     let auth = |key: &str| Some(map([("AuthKey", key.into())]));
     let mut scripts = Vec::new();
@@ -653,7 +653,7 @@ fn order_of_the_conversation() {
 }
 
 #[test]
-fn encodings_of_requests() {
+fn alternative_request_encodings_match_serf() {
     let scripts = [
         (
             "keys in another order",
@@ -713,7 +713,7 @@ fn encodings_of_requests() {
 }
 
 #[test]
-fn streams_monitors_and_queries() {
+fn streams_monitors_and_queries_match_serf() {
     let stream = |filter: &str| Some(map([("Type", filter.into())]));
     let mut events = Script::after_handshake();
     for filters in ["bogus", "user,", " user", "user:a,bogus", "member-"] {
@@ -837,7 +837,7 @@ fn streams_monitors_and_queries() {
 }
 
 #[test]
-fn keys_of_an_encrypted_agent() {
+fn key_commands_match_serf_with_encryption() {
     let mut script = Script::after_handshake();
     let (one, two) = (
         "AAAAAAAAAAAAAAAAAAAAAA==",
@@ -864,7 +864,7 @@ fn keys_of_an_encrypted_agent() {
 }
 
 #[test]
-fn better_on_purpose() {
+fn intended_differences_from_serf_hold() {
     let mut anchored = Script::after_handshake();
     anchored
         .call("members-filtered", filter("n|zz", "", &[]))

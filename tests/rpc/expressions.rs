@@ -1,9 +1,9 @@
-//! Compares the meaning of regular expressions with Serf.
+//! Compares regular expression semantics with Serf's.
 //!
-//! For each expression, `table.json` contains the matching texts or the error. This test asks Serf again each
-//! time; the library's own tests compare ours with the same table. Then both must agree on random expressions. Serf
-//! evaluates them as filters of queries: its stream shows, in order, which queries pass, and its log contains
-//! the errors.
+//! For each regular expression, `table.json` lists the matching strings or the error. One test verifies the table against Serf,
+//! while the library's unit tests check serfling against the same table. A second test compares both implementations on random
+//! expressions. Serf evaluates the expressions as query filters: its event stream shows, in order, which queries pass, and its
+//! log contains the errors.
 
 mod made_up;
 
@@ -18,12 +18,12 @@ use crate::common::raw::{RawClient, field, map, text};
 /// Number of random expressions.
 const MADE_UP: usize = 320;
 
-/// The texts, and each expression with its results for whole texts and for parts of them, or with its error.
+/// The sample strings, and for each expression either its full-match and substring-match results or its error.
 fn table() -> (Vec<String>, Vec<Vec<String>>) {
     serde_json::from_str(include_str!("expressions/table.json")).unwrap()
 }
 
-/// An expression that matches a whole text only.
+/// Anchors an expression so that it matches only a whole string.
 fn whole(expression: &str) -> String {
     let end = if ends_in_quotes(expression) {
         r"\E"
@@ -48,7 +48,7 @@ fn ends_in_quotes(mut expression: &str) -> bool {
     false
 }
 
-/// A reference agent with the texts as tags, for evaluating expressions.
+/// A Serf agent that has the sample strings as tags, used to evaluate expressions.
 struct Reference {
     agent: Agent,
     asker: RawClient,
@@ -66,7 +66,7 @@ impl Reference {
         let asker = agent.client();
         let mut listener = agent.client();
         listener.ok("stream", Some(map([("Type", "query".into())])));
-        // The stream begins just after its answer, but before the client's next request is read.
+        // Serf activates the stream only after responding, but before it reads the next request.
         listener.ok("stats", None);
         Self {
             agent,
@@ -77,7 +77,7 @@ impl Reference {
         }
     }
 
-    /// The texts that an expression matches: `x` or `.` for each. An expression that does not compile matches nothing.
+    /// The strings that an expression matches, as `x` or `.` for each. An expression that does not compile matches nothing.
     fn matched(&mut self, expression: &str) -> String {
         self.asked += 1;
         let end = format!("end-{}", self.asked);
@@ -132,7 +132,7 @@ impl Reference {
     }
 }
 
-/// The texts that one of our expressions matches, or its error.
+/// The strings that an expression matches in serfling, or the compile error.
 fn ours(expression: &str, anchors: Anchors, texts: &[String]) -> Result<String, String> {
     let mut budget = Budget::request();
     let compiled = Expression::compile(expression, anchors, &mut budget);
@@ -145,7 +145,7 @@ fn ours(expression: &str, anchors: Anchors, texts: &[String]) -> Result<String, 
     Ok(matched.collect())
 }
 
-/// The results for whole texts and for parts of them, or the error.
+/// The full-match and substring-match results, or the error.
 type Answer = Result<(String, String), String>;
 
 /// Evaluates expressions with Serf.
@@ -172,7 +172,7 @@ fn ask_all(texts: &[String], expressions: &[String]) -> Vec<Answer> {
     answers
 }
 
-/// Whether one of them refuses the expression for a reason that `serfling::util::expression` names.
+/// Whether either side rejects the expression for a reason documented in `serfling::util::expression`.
 fn differs_on_purpose(ours: &Answer, theirs: &Answer) -> bool {
     let contains = |answer: &Answer, text| matches!(answer, Err(error) if error.contains(text));
     contains(ours, "expression too large")
@@ -180,7 +180,7 @@ fn differs_on_purpose(ours: &Answer, theirs: &Answer) -> bool {
         || contains(theirs, "invalid repeat count")
 }
 
-/// The line in the table.
+/// Formats a row of `table.json`.
 fn line_of(expression: &str, answer: &Answer) -> String {
     let quoted = |text: &str| serde_json::to_string(text).unwrap();
     match answer {
@@ -190,7 +190,7 @@ fn line_of(expression: &str, answer: &Answer) -> String {
 }
 
 #[test]
-fn the_reference_says_what_the_table_says() {
+fn regex_table_matches_serf() {
     let (texts, cases) = table();
     assert!(cases.len() >= 60 && texts.len() >= 8);
     let (expressions, said): (Vec<String>, Vec<_>) = cases
@@ -225,7 +225,7 @@ fn the_reference_says_what_the_table_says() {
 }
 
 #[test]
-fn both_agree_on_expressions_made_up_at_random() {
+fn random_regexes_match_serf() {
     let texts = table().0;
     let count = std::env::var("MADE_UP")
         .ok()

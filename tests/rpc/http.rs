@@ -1,5 +1,5 @@
-//! HTTP over real sockets, beside RPC: the answers of an agent with `http_addr`, and the effect of slow and hostile
-//! clients on others.
+//! The HTTP API over real sockets, alongside RPC: responses of an agent with `http_addr`, and isolation from slow or malicious
+//! clients.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
@@ -34,7 +34,7 @@ impl Served {
         stream
     }
 
-    /// Sends a request on a new connection and reads the whole answer.
+    /// Sends a request on a new connection and reads the whole response.
     fn ask(&self, line: &str, headers: &str, body: &str) -> (u16, String) {
         let mut stream = self.connect();
         let length = body.len();
@@ -111,7 +111,7 @@ fn events_stream_beside_rpc() {
 }
 
 #[test]
-fn the_key_is_rpc_s_and_a_page_of_another_site_gets_nothing() {
+fn http_requires_rpc_token_and_rejects_cross_site_requests() {
     let served = Served::start_with(&[], Some(r#"{"rpc_auth": "secret"}"#));
     let ask = |headers: &str| served.ask("GET /v1/agent/members", headers, "").0;
     assert_eq!(ask(""), 403);
@@ -122,7 +122,7 @@ fn the_key_is_rpc_s_and_a_page_of_another_site_gets_nothing() {
     assert!(status == 200 && page.contains("<title>serfling</title>"));
 }
 
-/// A request is answered even if its client has closed its side, as `nc` and `printf` need it.
+/// A client that half-closes its connection still gets a response, which `printf | nc` relies on.
 #[test]
 fn a_half_closed_connection_is_answered() {
     let served = Served::start(&[]);
@@ -136,9 +136,9 @@ fn a_half_closed_connection_is_answered() {
     assert!(answer.starts_with("HTTP/1.1 200 OK") && answer.ends_with("]\n"));
 }
 
-/// With few descriptors, silent connections take the places of each other, and not of those who have the key.
+/// When file descriptors are scarce, idle unauthenticated connections evict each other, never authenticated clients.
 #[test]
-fn a_crowd_of_strangers_keeps_nobody_out_who_has_the_key() {
+fn connection_flood_does_not_lock_out_authenticated_clients() {
     let (port, metrics_port) = (free_port(), free_port());
     let addresses = [
         format!("-http-addr=127.0.0.1:{port}"),
@@ -159,7 +159,7 @@ fn a_crowd_of_strangers_keeps_nobody_out_who_has_the_key() {
     for _ in 0..10 {
         assert_eq!(served.ask("GET /v1/agent/members", key, "").0, 200);
     }
-    // They did not have to wait until the others' time was up.
+    // The authenticated clients did not have to wait for the idle connections to time out.
     assert_eq!(client.stat("rpc", "handshake_timeouts"), 0);
     assert!(client.stat("rpc", "clients_evicted") > 50);
     drop(silent);

@@ -1,4 +1,4 @@
-//! What clients are told over RPC, HTTP and DNS, compared with Serf.
+//! Tests of the client protocols (RPC, HTTP and DNS), compared with Serf where applicable.
 
 #![allow(
     clippy::expect_used,

@@ -1,5 +1,5 @@
-//! Programs that know nothing of Serf, as their users run them: a client of Consul, a proxy, a database that looks for its
-//! members, and BusyBox.
+//! Interoperability with software that knows nothing about Serf, configured as its users would: a Consul client, nginx, etcd's
+//! DNS discovery, and BusyBox.
 
 use std::fs::File;
 use std::net::TcpStream;
@@ -12,19 +12,19 @@ use serde_json::{Value, json};
 use crate::common::agent::{Agent, Kind, free_port, path};
 use crate::common::mounts::with_own_mounts;
 use crate::common::namespace::Namespace;
-use crate::common::{Group, Killed, folder_in_memory, needs, wait_for};
+use crate::common::{Group, Killed, needs, tempdir_in_memory, wait_for};
 use crate::python_clients::python_command;
 
 const DNS: &str = include_str!("../../docs/dns.md");
 const HTTP: &str = include_str!("../../docs/http.md");
 
-/// The first block of a page that begins like this.
+/// The rest of the first code block that starts with `beginning`.
 fn block(page: &'static str, beginning: &str) -> &'static str {
     let (_, block) = page.split_once(beginning).expect("the page has it");
     block.split("```").next().unwrap_or_default()
 }
 
-/// The answers that `consul_watches.py` has got for a list.
+/// The responses that `consul_watches.py` has received for a list.
 fn watched(lines: &Path, list: &str) -> Vec<Value> {
     let text = std::fs::read_to_string(lines).unwrap();
     // The last line may be incomplete.
@@ -35,8 +35,7 @@ fn watched(lines: &Path, list: &str) -> Vec<Value> {
     answers.filter(|answer| answer["list"] == list).collect()
 }
 
-/// Each list tells a waiting client every change at once, also those that come faster than it can ask. Otherwise it makes the
-/// client wait.
+/// A blocking query returns promptly on every change, even if changes occur faster than the client polls, and blocks otherwise.
 #[test]
 fn py_consul_watches_lists() {
     const LISTS: [&str; 3] = ["members", "coordinates", "targets"];
@@ -56,7 +55,7 @@ fn py_consul_watches_lists() {
     for list in LISTS {
         wait_for(list, || last_says(list, "n1"));
     }
-    // A node that is alone tells nobody of its tags, so this takes no time.
+    // A lone node does not broadcast its tags, so these updates complete immediately.
     let mut client = agent.connect();
     for number in 1..=CHANGES {
         client
@@ -76,13 +75,13 @@ fn py_consul_watches_lists() {
         let mut pairs = answers.windows(2);
         let is_new = |pair: &[Value]| pair[0]["index"] != pair[1]["index"];
         assert!(pairs.all(is_new), "{list}: an answer without a change");
-        // On a busy machine, members may fail and return meanwhile.
+        // On a busy machine, members may fail and recover in the meantime.
         let count = answers.len();
         assert!(count < 3 * CHANGES, "{list}: {count} answers");
     }
 }
 
-/// nginx without root, in one process, which ends with its test.
+/// An nginx configuration that needs no root and runs in a single process, so that the test can kill it.
 const NGINX: &str = r#"
 daemon off;
 master_process off;
@@ -102,7 +101,7 @@ http {
 }
 "#;
 
-/// What a browser sends from the page behind a proxy. Without encryption it doesn't send `Sec-Fetch-Site`.
+/// Headers that a browser sends from the status page behind a proxy. It omits `Sec-Fetch-Site` over plain HTTP.
 const BROWSER: [&str; 4] = [
     "-HHost: ops.example.com",
     "-HOrigin: http://ops.example.com",
@@ -110,9 +109,9 @@ const BROWSER: [&str; 4] = [
     "-HAccept-Language: en",
 ];
 
-/// The page works with the configurations of the documentation, whether the agent has a key or not.
+/// The status page works with the documented configurations, with or without an auth token.
 #[test]
-fn the_page_works_behind_nginx() {
+fn status_page_works_behind_nginx() {
     for key in [None, Some("agent's")] {
         page_works_behind_nginx(key);
     }
@@ -168,13 +167,13 @@ fn page_works_behind_nginx(key: Option<&str>) {
         let (status, body) = ask(path, &permitted);
         assert!(status == "200" && body.contains(expected), "{path}: {body}");
         if key.is_some() {
-            // Browsers take 401 for the proxy's, and forget its password.
+            // Browsers would attribute a 401 to the proxy and forget its password.
             assert_eq!(ask(path, &[user]).0, "403", "{path}");
         }
     }
 }
 
-/// Three machines, as far as programs can tell, with a network and an `/etc` of their own. `db1` is the name server of all.
+/// Simulates three machines with a private network and `/etc`. `db1` is the name server for all of them.
 const MACHINES: &str = "
 mkdir etc
 echo nameserver 127.0.0.1 >etc/resolv.conf
@@ -195,13 +194,14 @@ start 3 -rpc-addr=10.0.0.3:7373
 serfling members -wait=3 -timeout=60s
 ";
 
-/// Runs a script on these machines, once they have these programs. It ends with its background processes.
+/// Runs a script on the simulated machines, after checking that `programs` are installed. Background processes are killed
+/// afterwards.
 fn on_machines(test: &str, programs: &[&str], script: &str) {
     for program in programs {
         needs::program(program);
     }
     with_own_mounts(&format!("other_programs::{test}"), || {
-        let (namespace, folder) = (Namespace::new(), folder_in_memory());
+        let (namespace, folder) = (Namespace::new(), tempdir_in_memory());
         let text = format!("{MACHINES}\n{script}\ntouch done\nwait");
         let mut command = namespace.command(&["dash", "-ec", &text]);
         command.env("PATH", path()).env_remove("SERF_RPC_ADDR");

@@ -1,11 +1,11 @@
-//! Runs the clients of PyPI against agents of both kinds and compares the results.
+//! Runs Serf clients from PyPI against both agents and compares the results.
 
 use std::process::Command;
 
 use crate::common::agent::{Agent, Kind};
 use crate::common::needs;
 
-/// Runs a script with the clients' Python.
+/// Builds a command that runs a script in the Python environment that has the clients.
 pub(crate) fn python_command(script: &str, arguments: &[&str]) -> Command {
     let path = format!("{}/tests/rpc/python/{script}", env!("CARGO_MANIFEST_DIR"));
     let mut command = Command::new(needs::program("python-clients"));
@@ -14,7 +14,7 @@ pub(crate) fn python_command(script: &str, arguments: &[&str]) -> Command {
     command
 }
 
-/// Runs a script to its end. Returns its output, which is JSON.
+/// Runs a script to completion and parses its output as JSON.
 fn python(script: &str, arguments: &[&str]) -> serde_json::Value {
     let output = python_command(script, arguments).output().unwrap();
     let said = String::from_utf8_lossy(&output.stderr);
@@ -56,13 +56,13 @@ fn same_with_both(
 }
 
 #[test]
-fn serfclient_sees_the_same() {
+fn serfclient_results_match_serf() {
     let seen = same_with_both("serfclient_calls.py", &[], None, &[]);
     assert_eq!(seen["records"].as_array().unwrap().len(), 3, "{seen}");
 }
 
 #[test]
-fn asyncserf_sees_the_same() {
+fn asyncserf_results_match_serf() {
     let seen = same_with_both("asyncserf_calls.py", &[], None, &[]);
     assert_eq!(seen["records"].as_array().unwrap().len(), 3, "{seen}");
 }

@@ -1,4 +1,5 @@
-//! The agent over real sockets: connections, signals, bad clients, many clients, and a lack of descriptors.
+//! The RPC server over real sockets: connection handling, signals, misbehaving clients, many clients, and file descriptor
+//! exhaustion.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -29,7 +30,7 @@ fn event(name: &str, payload: Vec<u8>) -> Option<Value> {
 }
 
 #[test]
-fn several_clients_at_once_and_a_clean_end() {
+fn concurrent_clients_are_served_and_closed_on_shutdown() {
     let mut agent = serfling(&[]);
     let mut clients: Vec<_> = (0..50).map(|_| agent.client()).collect();
     for client in &mut clients {
@@ -51,9 +52,9 @@ fn several_clients_at_once_and_a_clean_end() {
     );
 }
 
-/// Otherwise routers forget them, and a client that has vanished stays for ever.
+/// Without TCP keepalive, routers drop idle connections, and a client that has vanished is never cleaned up.
 #[test]
-fn quiet_connections_are_probed_from_both_ends() {
+fn idle_connections_use_tcp_keepalive_on_both_ends() {
     let http = free_port();
     let reference = Agent::start(Kind::Reference, &[]);
     let agent = serfling(&[&format!("-http-addr=127.0.0.1:{http}")]);
@@ -65,14 +66,15 @@ fn quiet_connections_are_probed_from_both_ends() {
 }
 
 #[test]
-fn sigterm_ends_at_once_as_the_reference() {
+fn shutdown_signal_exit_codes_match_serf() {
     let ends_with = |kind, config, signal, expected| {
         let exit_code = || {
             let mut agent = Agent::start_with(kind, &[], config);
             agent.signal(signal);
             agent.wait_exit().code()
         };
-        // Serf answers clients before it handles signals, so the first ones may kill it. On a busy machine it may not leave in time.
+        // Serf serves clients before it installs its signal handlers, so an early signal may kill it. On a busy machine, its
+        // leave may also time out.
         let tries = if kind == Kind::Reference { 10 } else { 1 };
         let is_right = (0..tries).any(|_| exit_code() == Some(expected));
         assert!(is_right, "{kind:?} {signal:?} {config:?}");
@@ -86,7 +88,7 @@ fn sigterm_ends_at_once_as_the_reference() {
 }
 
 #[test]
-fn port_zero_is_told_and_written() {
+fn ephemeral_rpc_port_is_printed_and_written_to_file() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("address");
     let mut child = std::process::Command::new(env!("CARGO_BIN_EXE_serfling"))
@@ -117,7 +119,7 @@ fn port_zero_is_told_and_written() {
 }
 
 #[test]
-fn unix_socket_serves_its_owner_and_goes_with_the_agent() {
+fn unix_socket_is_owner_only_and_removed_on_exit() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("rpc.sock");
     let start = || {
@@ -166,7 +168,7 @@ fn unix_socket_serves_its_owner_and_goes_with_the_agent() {
 }
 
 #[test]
-fn an_open_port_without_a_key_is_warned_of() {
+fn public_port_without_auth_token_causes_a_warning() {
     let folder = tempfile::tempdir().unwrap();
     let log = folder.path().join("log");
     let mut child = std::process::Command::new(env!("CARGO_BIN_EXE_serfling"))
@@ -190,7 +192,7 @@ fn an_open_port_without_a_key_is_warned_of() {
 }
 
 #[test]
-fn half_close_and_reset_are_no_errors() {
+fn half_close_and_reset_are_not_errors() {
     let agent = serfling(&["-log-level=debug"]);
     let mut half = agent.client();
     half.send("members", None);
@@ -240,12 +242,12 @@ fn declared_lengths_cost_no_memory() {
     let grown = agent.status_kib("VmRSS:").saturating_sub(before);
     assert!(grown < 4 * 1024, "{grown} KiB");
     for client in &mut hoarders {
-        assert!(client.is_ended(), "such a client is let go");
+        assert!(client.is_ended(), "the client must be disconnected");
     }
 }
 
 #[test]
-fn five_thousand_clients() {
+fn five_thousand_idle_clients_use_little_memory() {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
     let raised = rustix::process::Rlimit {
         current: limit.maximum,
@@ -269,7 +271,7 @@ fn five_thousand_clients() {
     wait_for("they are gone", || watcher.stat("rpc", "clients") == 1);
 }
 
-/// Clients that send their handshake, although not all of them are let in.
+/// Connects `size` clients that each send a handshake. Not all of them are accepted.
 fn crowd(agent: &Agent, size: usize) -> Vec<RawClient> {
     let handshake = request("handshake", 0, Some(&map([("Version", 1.into())])));
     let clients = (0..size).map(|_| {
@@ -281,7 +283,7 @@ fn crowd(agent: &Agent, size: usize) -> Vec<RawClient> {
 }
 
 #[test]
-fn no_descriptors_left() {
+fn fd_exhaustion_defers_new_clients_without_spinning() {
     let agent = Agent::start_limited(&[], None, 48);
     let mut served = agent.client();
     let crowd = crowd(&agent, 100);
@@ -313,16 +315,16 @@ fn no_descriptors_left() {
             .matches("new clients must wait until others disconnect")
             .count(),
         1,
-        "it is told once"
+        "the warning must be logged once"
     );
     drop(crowd);
     let mut late = agent.client();
     late.ok("members", None);
 }
 
-/// Many clients leave descriptors for gossip, files and handlers.
+/// The agent reserves file descriptors for gossip, files and handlers, however many clients connect.
 #[test]
-fn crowds_leave_descriptors_for_everything_else() {
+fn client_flood_leaves_fds_for_gossip_files_and_handlers() {
     let folder = tempfile::tempdir().unwrap();
     let (tags, told) = (folder.path().join("tags"), folder.path().join("told"));
     let other = serfling(&["-node=other"]);
@@ -359,8 +361,8 @@ fn crowds_leave_descriptors_for_everything_else() {
 }
 
 #[test]
-fn a_subscriber_that_never_reads_costs_others_nothing() {
-    /// Number of events that wait for the reader at most: a part of what the agent keeps for a client.
+fn stalled_subscriber_does_not_affect_other_clients() {
+    /// Maximum number of events by which the reader may lag, well within the agent's per-client buffer.
     const BEHIND_MAX: u32 = 5000;
     let agent = serfling(&["-log-level=err"]);
     let mut stalled = agent.client();
@@ -375,7 +377,7 @@ fn a_subscriber_that_never_reads_costs_others_nothing() {
         let mut client = RawClient::connect(port);
         assert!(client.try_handshake());
         for batch in 0..1000u32 {
-            // The machine may keep the reader from running for a while.
+            // The reader thread may be descheduled for a while.
             wait_for("the reader", || {
                 100 * batch < behind.load(Ordering::Relaxed) + BEHIND_MAX
             });
@@ -422,13 +424,13 @@ fn a_subscriber_that_never_reads_costs_others_nothing() {
 }
 
 #[test]
-fn a_client_that_pipelines_without_end_starves_nobody() {
+fn endless_pipelining_does_not_starve_other_clients() {
     let agent = serfling(&["-log-level=err"]);
     let greedy = agent.client();
     let requests = request("members", 7, None).repeat(2000);
     let mut writer = greedy.stream.try_clone().unwrap();
     let mut reader = greedy.stream.try_clone().unwrap();
-    // One thread sends requests without end, and another reads the answers.
+    // One thread sends requests continuously, and another reads the responses.
     let asking = std::thread::spawn(move || while writer.write_all(&requests).is_ok() {});
     let taking = std::thread::spawn(move || {
         let mut buffer = vec![0; 1 << 20];
@@ -444,7 +446,7 @@ fn a_client_that_pipelines_without_end_starves_nobody() {
 }
 
 #[test]
-fn a_client_that_asks_and_never_reads_costs_bounded_memory() {
+fn client_that_never_reads_uses_bounded_memory() {
     let agent = serfling(&["-log-level=err"]);
     let mut client = agent.client();
     let before = agent.status_kib("VmRSS:");
@@ -503,9 +505,9 @@ fn records_and_responses_never_interleave() {
         .for_each(|publisher| publisher.join().unwrap());
 }
 
-/// In the forms of clients of the newest agent and of the packaged one.
+/// Covers the payload encodings used by clients of both the latest and the packaged Serf agent.
 #[test]
-fn payloads_come_in_every_form_that_the_reference_takes() {
+fn all_payload_encodings_of_serf_are_accepted() {
     let numbers = |bytes: &[u8]| Value::Array(bytes.iter().map(|byte| (*byte).into()).collect());
     let forms = [
         (Value::Nil, None),
@@ -521,7 +523,7 @@ fn payloads_come_in_every_form_that_the_reference_takes() {
         let (mut listener, mut client) = (agent.client(), agent.client());
         let body = map([("Type", "user:form,query:form".into())]);
         listener.ok("stream", Some(body));
-        // Serf begins the stream just after its answer, but before it reads the client's next request.
+        // Serf activates the stream only after responding, but before it reads the next request.
         listener.ok("stats", None);
         for (payload, expected) in &forms {
             let event = map([
@@ -563,7 +565,7 @@ fn payloads_come_in_every_form_that_the_reference_takes() {
                 expected.map_or(&b""[..], |bytes| &bytes[..]),
                 "{kind:?}"
             );
-            // The query ends at its deadline.
+            // Reconnect instead of waiting for the query's deadline.
             client = agent.client();
         }
     }

@@ -1,5 +1,4 @@
-//! Future events of the simulation, ordered by time. Events for the same moment keep the order in which they were
-//! added.
+//! The simulator's event queue, ordered by time. Simultaneous events keep their insertion order.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -26,7 +25,7 @@ impl<T> PartialOrd for Entry<T> {
 }
 
 impl<T> Ord for Entry<T> {
-    /// The heap returns the greatest item first.
+    /// Reversed, because `BinaryHeap` is a max-heap.
     fn cmp(&self, other: &Self) -> Ordering {
         (other.at, other.number).cmp(&(self.at, self.number))
     }
@@ -57,7 +56,7 @@ impl<T> Agenda<T> {
         self.entries.peek().map(|entry| entry.at)
     }
 
-    /// The next event, if it happens until then.
+    /// Removes the next event if it is due by `by`.
     pub(crate) fn pop(&mut self, by: Instant) -> Option<T> {
         self.next().filter(|at| *at <= by)?;
         self.entries.pop().map(|entry| entry.item)

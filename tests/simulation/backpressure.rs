@@ -1,4 +1,4 @@
-//! Overload, and events around a join or leave: whatever a node accepts is delivered.
+//! Backpressure under overload and around joins and leaves: every event that a node accepts is delivered.
 
 use std::time::Duration;
 

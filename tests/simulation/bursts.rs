@@ -1,4 +1,4 @@
-//! Events that one of many nodes sends in a row.
+//! Delivery of event bursts from a single sender in a large cluster.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use super::{SECOND, cluster, heard};
 
 const NODES: usize = 100;
 
-/// A cluster in which each node has probed each other one.
+/// A cluster in which every node has probed every other node.
 fn settled(seed: u64) -> World {
     let mut world = cluster(seed, NODES);
     world.run(2 * NODES as u32 * SECOND);

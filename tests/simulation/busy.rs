@@ -1,7 +1,7 @@
-//! Measures how long events take to reach the last node while others are on their way, and how many packets that needs.
+//! Measures event latency to the last node, and the packet cost, while other events are in flight.
 //!
-//! A model of Serf is measured for comparison: each node gossips at fixed intervals of its own and delays news
-//! until the next one (hashicorp/memberlist, `state.go`, `gossip`).
+//! A model of Serf serves as the baseline: each node gossips on its own fixed interval and holds updates until the next tick
+//! (hashicorp/memberlist, `state.go`, `gossip`).
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -16,19 +16,19 @@ use serfling::node::NodeEvent;
 
 use crate::world::{Told, World};
 
-/// The results.
+/// The results of one measurement.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Busy {
-    /// For each event that reached all nodes: milliseconds until the last one got it, in ascending order.
+    /// For each event that reached all nodes, the latency to the last node in milliseconds, in ascending order.
     pub(crate) last: Vec<f64>,
     /// Number of events that some node missed.
     pub(crate) missing: usize,
-    /// Packets per second of all nodes, without those of an idle cluster.
+    /// Cluster-wide packets per second, minus the idle baseline.
     pub(crate) packets: f64,
 }
 
 impl Busy {
-    /// The milliseconds after which this share of all events had reached the last node.
+    /// The given quantile of the latency to the last node, in milliseconds.
     pub(crate) fn share(&self, share: f64) -> f64 {
         let at = (self.last.len() as f64 * share).ceil() as usize;
         self.last.get(at.max(1) - 1).copied().unwrap_or(f64::NAN)
@@ -103,7 +103,7 @@ pub(crate) fn by_ticks(nodes: usize, rate: f64, count: usize) -> Busy {
     let mut rng = StdRng::seed_from_u64(7);
     let beginnings = beginnings(&mut rng, rate, count);
     let seconds = beginnings.last().copied().unwrap_or_default();
-    // When each node got each event, and how often it has sent it.
+    // When each node received each event, and how often the node has transmitted it.
     let mut heard = vec![vec![None; count]; nodes];
     let mut sent = vec![vec![0; count]; nodes];
     let mut ticks: Vec<(f64, usize)> = (0..nodes)

@@ -1,5 +1,5 @@
-//! Runs a cluster from a seed. Clients connect, send requests, stall and vanish; nodes die, return, pause and leave;
-//! the network loses, delays, changes and splits. Then all faults end, and the cluster must recover completely.
+//! Seeded chaos testing. Clients connect, send requests, stall and disconnect. Nodes crash, restart, pause and leave. The
+//! network drops, delays and corrupts packets, and partitions. Then all faults stop, and the cluster must recover completely.
 
 mod checks;
 mod churn;
@@ -56,18 +56,18 @@ pub(crate) struct Summary {
     /// Number of deliveries of user events, and the sum of all loss reports.
     pub(crate) deliveries: u64,
     pub(crate) lost: u64,
-    /// Number of replaced keys, and of nodes whose keyring had to be repaired.
+    /// Number of key rotations, and of nodes whose keyring had to be repaired.
     pub(crate) rotations: u64,
     pub(crate) repairs: u64,
-    /// Number of nodes that returned at another address.
+    /// Number of nodes that restarted at a different address.
     pub(crate) moves: u64,
-    /// Number of addresses that another cluster's nodes got.
+    /// Number of addresses that were reassigned to nodes of another cluster.
     pub(crate) reused: u64,
-    /// Number of members that a second machine was a clone of, until it ended.
+    /// Number of members that were temporarily cloned on a second machine.
     pub(crate) clones: u64,
-    /// Number of nodes that returned with only their snapshot.
+    /// Number of nodes that rejoined using only their snapshot.
     pub(crate) returns: u64,
-    /// Number of queries that the node's own handler had to answer, and did.
+    /// Number of queries to which the node's own handler responded as required.
     pub(crate) handled: u64,
     pub(crate) rest: Duration,
 }
@@ -77,17 +77,17 @@ pub(crate) struct Summary {
 enum Weather {
     /// No faults. No node may be reported as failed.
     Calm,
-    /// Packets are lost, duplicated, changed and delayed; streams are slow and break.
+    /// Packets are lost, duplicated, corrupted and delayed; streams are slow and break.
     Lossy,
-    /// The network splits, and processes pause.
+    /// The network partitions, and processes pause.
     Divided,
-    /// All of these faults, and processes die.
+    /// All of the above, and processes crash.
     Stormy,
     /// A few faults of all kinds per minute, while nodes come and go.
     Changing,
 }
 
-/// A later action that ends a fault.
+/// A scheduled action that ends a fault.
 #[derive(Debug, Clone, Copy)]
 enum Later {
     Resume(ProcessId),
@@ -96,12 +96,12 @@ enum Later {
     MakeRoom(usize),
     Start(usize),
     Stop(ProcessId),
-    /// A new node leaves for good.
+    /// A new node leaves permanently.
     Retire(ProcessId),
     Join(ProcessId),
-    /// The operator checks whether a started node has found the others by itself.
+    /// The operator checks whether a started node has rejoined the cluster unaided.
     Look(ProcessId),
-    /// A node of another cluster gets this address.
+    /// This address is reassigned to a node of another cluster.
     Reuse(SocketAddr),
 }
 
@@ -114,24 +114,24 @@ pub(crate) struct Chaos {
     ledger: Ledger,
     history: History,
     later: Vec<(Instant, Later)>,
-    /// Joins that operators repeat until they work.
+    /// Joins that operators retry until they succeed.
     joins: BTreeSet<(ProcessId, OperationId)>,
     /// Leaves that operators started.
     leaves: BTreeSet<(ProcessId, OperationId)>,
     /// Names of events that were sent but not yet accepted, by client and Seq.
     sending: BTreeMap<(usize, SessionId, u64), String>,
-    /// The replacement of keys, if packets are encrypted.
+    /// Key rotation state, if encryption is enabled.
     keys: Option<Keys>,
-    /// Processes that have only their snapshot to find the others.
+    /// Processes that must rejoin using only their snapshot.
     alone: BTreeSet<ProcessId>,
     /// Processes whose files may be incomplete: their disk was full, they were paused, or they are leaving.
     unsound: BTreeSet<ProcessId>,
     auth_key: Option<String>,
-    /// Nodes that have left for good.
+    /// Nodes that have left permanently.
     retired: BTreeSet<usize>,
     /// Number of nodes so far.
     nodes: usize,
-    /// How long nodes remember members that are gone.
+    /// How long nodes remember failed and left members.
     retention: Option<Duration>,
     numbers: u64,
     peers: u64,
@@ -140,12 +140,12 @@ pub(crate) struct Chaos {
     summary: Summary,
 }
 
-/// Runs a seed to its end.
+/// Runs the simulation for one seed.
 pub(crate) fn run(options: Options) -> Summary {
     let mut chaos = Chaos::new(options);
     chaos.start_strangers();
     if chaos.weather == Weather::Divided {
-        // Parts of the cluster have never met.
+        // Partition first, so that parts of the cluster have never met.
         chaos.divide();
     }
     chaos.start_all();

@@ -1,7 +1,7 @@
-//! A simulated RPC client, which checks every message of the server.
+//! A simulated RPC client that validates every message from the server.
 //!
-//! There must be one response per request, in the same order. Records must be well-formed, belong to a subscription or
-//! query of the client, and end with it.
+//! Each request must get exactly one response, in order. Records must be well-formed and belong to an open subscription or query
+//! of this client.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -29,12 +29,12 @@ fn text<'a>(value: &'a Value, key: &str) -> &'a str {
     text.unwrap_or_else(|| panic!("{key} is no text in {value}"))
 }
 
-/// A request without a response so far.
+/// A request that awaits its response.
 #[derive(Debug)]
 struct Waiting {
     seq: u64,
     command: Command,
-    /// The stream that this request ends.
+    /// The stream that this request stops.
     stops: Option<u64>,
 }
 
@@ -51,7 +51,7 @@ pub(crate) enum Subscription {
 /// A stream's position in the list of its node's events.
 #[derive(Debug, Default)]
 pub(crate) struct EventStream {
-    /// The possible first events, until the first record arrives.
+    /// The range of positions at which the stream may start, until the first record arrives.
     pub(crate) starts: (usize, usize),
     /// The next expected user event.
     pub(crate) next: Option<usize>,
@@ -62,7 +62,7 @@ pub(crate) struct EventStream {
 pub(crate) struct AskedQuery {
     name: String,
     timeout: Duration,
-    /// Its deadline, after the server has accepted it.
+    /// The query's deadline, set once the server has accepted it.
     until: Option<Instant>,
     acks: BTreeSet<String>,
     responses: BTreeSet<String>,
@@ -86,7 +86,7 @@ pub(crate) enum Read {
         id: u64,
         name: String,
     },
-    /// A query has ended, after these nodes have acknowledged and answered it.
+    /// A query has completed with acks and responses from these nodes.
     Done {
         name: String,
         timeout: Duration,
@@ -106,9 +106,9 @@ pub(crate) struct Client {
     waiting: VecDeque<Waiting>,
     pub(crate) subscriptions: BTreeMap<u64, Subscription>,
     next_seq: u64,
-    /// Whether it has stopped reading.
+    /// Whether the client has stopped reading.
     pub(crate) stalled: bool,
-    /// Whether it ever stopped reading, so that records may have been dropped.
+    /// Whether the client has ever stopped reading, in which case records may have been dropped.
     pub(crate) was_stalled: bool,
 }
 
@@ -154,7 +154,7 @@ impl Client {
         self.subscriptions.insert(seq, Subscription::Events(stream));
     }
 
-    /// Ends a stream, if there is one.
+    /// Stops an event stream, if one is open.
     pub(crate) fn stop(&mut self) {
         let open = |(seq, subscription): (&u64, &Subscription)| {
             matches!(subscription, Subscription::Events(_)).then_some(*seq)
@@ -204,8 +204,8 @@ impl Client {
         self.waiting.len()
     }
 
-    /// A request or query that should have ended by now. Records may have been dropped if the client did not read for a
-    /// while.
+    /// Describes a request or query that should have completed by now. Queries are exempt if the client stalled and records were
+    /// dropped.
     pub(crate) fn overdue(&self, now: Instant, dropped: u64) -> Option<String> {
         if let Some(waiting) = self.waiting.front() {
             return Some(format!("no response to {waiting:?}"));

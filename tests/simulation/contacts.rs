@@ -1,4 +1,4 @@
-//! Nodes look for each other: in the end there is one cluster, and never one of two.
+//! Seeds and rejoining: the nodes of a cluster always find each other, and separate clusters never merge.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,10 +12,10 @@ use serfling::serf::SerfConfig;
 use super::world::{Owner, World};
 use super::{SECOND, is_evicted};
 
-/// How soon all must be one cluster.
+/// Time limit for convergence.
 const SOON: Duration = Duration::from_secs(15);
 
-/// Starts a node that looks for these seeds.
+/// Starts a node with the given seeds.
 fn start(world: &mut World, node: usize, seeds: &[&str], change: impl FnOnce(&mut SerfConfig)) {
     let mut config = world.config(node);
     config.gossip.seeds = seeds.iter().map(|seed| (*seed).to_owned()).collect();
@@ -28,7 +28,7 @@ fn addr(node: usize) -> String {
 }
 
 #[test]
-fn a_seed_that_joins_nobody_is_found_when_it_starts_again() {
+fn passive_seed_is_rejoined_after_restart() {
     for (seed, leaves, moves) in [
         (1, false, false),
         (5, false, false),
@@ -61,7 +61,7 @@ fn a_seed_that_joins_nobody_is_found_when_it_starts_again() {
 }
 
 #[test]
-fn halves_that_never_met_find_each_other() {
+fn cluster_started_partitioned_converges_after_healing() {
     let seeds = [addr(0), addr(2)];
     let seeds: Vec<&str> = seeds.iter().map(String::as_str).collect();
     for seed in 1..5 {
@@ -79,7 +79,7 @@ fn halves_that_never_met_find_each_other() {
 }
 
 #[test]
-fn a_split_longer_than_every_timeout_heals() {
+fn partition_longer_than_every_timeout_heals() {
     let mut world = World::new(5);
     for node in 0..12 {
         start(&mut world, node, &[&addr(0), &addr(11)], |config| {
@@ -95,9 +95,9 @@ fn a_split_longer_than_every_timeout_heals() {
     world.run_until(60 * SECOND, World::converged);
 }
 
-/// Two islands and a node between them that only hears the others: nobody takes part of the cluster for another one.
+/// Asymmetric partitions must not make a node mistake part of its cluster for a different cluster.
 #[test]
-fn a_cluster_survives_cuts_in_one_direction() {
+fn cluster_recovers_from_asymmetric_partition() {
     for seed in 1..4 {
         let mut world = World::new(seed);
         for node in 0..8 {
@@ -105,7 +105,7 @@ fn a_cluster_survives_cuts_in_one_direction() {
         }
         world.run_until(SOON, World::converged);
         for other in 1..8 {
-            // The seed is not heard, and the last node hears nobody.
+            // Drop the seed's outbound traffic and the last node's inbound traffic.
             world.network.block(0, other);
             world.network.block(other, 7);
         }
@@ -116,14 +116,14 @@ fn a_cluster_survives_cuts_in_one_direction() {
     }
 }
 
-/// Each node starts with a seed that is one name for several machines, or the address of a load balancer before them.
+/// The seed is either a name that resolves to several nodes or the address of a load balancer in front of them.
 #[test]
-fn a_seed_may_stand_for_several_nodes() {
+fn seed_may_resolve_to_several_nodes() {
     let balancer = addr(99);
     for (seeds, balanced) in [("host-0-1-2-3", false), (&*balancer, true)] {
         let mut world = World::new(8);
         world.balancer = Some((World::addr(99), (0..4).collect())).filter(|_| balanced);
-        // Pairs that do not reach each other at first.
+        // Start as two partitioned pairs.
         (0..2).for_each(|node| world.network.put(node, 2));
         for node in 0..4 {
             // A load balancer that has led to a member is retried only if a label or a key identifies the cluster.
@@ -145,9 +145,9 @@ fn a_seed_may_stand_for_several_nodes() {
     }
 }
 
-/// Besides probes and push/pulls, as often as memberlist has them, there is next to nothing.
+/// An idle cluster sends almost nothing beyond memberlist's rate of probes and push/pulls.
 #[test]
-fn a_quiet_cluster_is_quiet() {
+fn idle_cluster_sends_only_probes_and_push_pulls() {
     for (count, between_push_pulls) in [(5, 30), (50, 60)] {
         let mut world = World::new(9);
         for node in 0..count {
@@ -167,7 +167,7 @@ fn a_quiet_cluster_is_quiet() {
 }
 
 #[test]
-fn all_may_start_at_once() {
+fn hundred_nodes_started_together_converge() {
     for apart in [0, 30] {
         let mut world = World::new(6);
         for node in 0..100 {
@@ -191,7 +191,7 @@ fn two_clusters(seed: u64) -> World {
     two_clusters_with(seed, None)
 }
 
-/// The same, and both have this key.
+/// Like `two_clusters`, with an optional encryption key that both clusters share.
 fn two_clusters_with(seed: u64, key: Option<Key>) -> World {
     let mut world = World::new(seed);
     let keyring = key.map(|key| Keyring::new(key).to_json());
@@ -206,7 +206,7 @@ fn two_clusters_with(seed: u64, key: Option<Key>) -> World {
     world
 }
 
-/// Checks that nobody knows a member of both clusters.
+/// Checks that no node knows members of both clusters.
 fn assert_apart(world: &World) {
     for node in world.running().collect::<Vec<_>>() {
         let others = (0..8).filter(|other| world.status(node, *other).is_some());
@@ -215,9 +215,9 @@ fn assert_apart(world: &World) {
     }
 }
 
-/// The address of a member has another owner before anybody notices that it is gone, and there is news for it.
+/// A member's address is reassigned before its failure is detected, while broadcasts are still being sent to that address.
 #[test]
-fn a_cluster_does_not_get_the_news_for_the_former_owner_of_an_address() {
+fn gossip_to_reused_address_does_not_merge_clusters() {
     for seed in 1..9 {
         let mut world = two_clusters(seed);
         for (gone, stranger) in [(3, 7), (2, 6)] {
@@ -225,7 +225,7 @@ fn a_cluster_does_not_get_the_news_for_the_former_owner_of_an_address() {
             world.kill(stranger);
             world.place(stranger, World::addr(gone));
             world.spawn_from_disk(stranger);
-            // It returns elsewhere, and somebody is new.
+            // The member restarts at a new address, and a tag change causes more gossip.
             world.readdress(gone);
             world.spawn_from_disk(gone);
             world.with(0, |serf, now| {
@@ -241,9 +241,9 @@ fn a_cluster_does_not_get_the_news_for_the_former_owner_of_an_address() {
     }
 }
 
-/// Whoever asks the member of which such news tells is answered by one of its own cluster.
+/// A node that verifies such a stray broadcast gets its response from a member of its own cluster.
 #[test]
-fn a_cluster_with_two_addresses_of_another_takes_no_members_of_that_one() {
+fn two_reused_addresses_do_not_merge_clusters() {
     let mut world = two_clusters(1);
     for (gone, stranger) in [(2, 6), (3, 7)] {
         world.kill(gone);
@@ -265,9 +265,9 @@ fn a_cluster_with_two_addresses_of_another_takes_no_members_of_that_one() {
     assert_apart(&world);
 }
 
-/// It was asked in place of the former owner of its address.
+/// The indirect ping was meant for the previous owner of the address.
 #[test]
-fn a_node_that_is_alone_does_not_join_a_stranger_that_pings_it_for_another() {
+fn misdirected_indirect_ping_does_not_recruit_lone_node() {
     let mut world = two_clusters(1);
     (0..4).for_each(|node| world.kill(node));
     world.spawn(0);
@@ -284,13 +284,13 @@ fn a_node_that_is_alone_does_not_join_a_stranger_that_pings_it_for_another() {
 }
 
 #[test]
-fn a_node_without_files_joins_the_members_that_still_ping_it() {
+fn node_without_snapshot_rejoins_members_that_ping_it() {
     for (seed, millis) in [(1, 1), (2, 200), (3, 400)] {
         let mut world = World::new(seed);
         world.start_from_disks(3);
         let delay = Duration::from_millis(millis);
         world.network.delay = (delay, delay);
-        // Members would find it with their next push/pull, too.
+        // The members' next push/pull would also find the node.
         world.run(10 * SECOND);
         world.kill(0);
         world.spawn(0);
@@ -299,9 +299,9 @@ fn a_node_without_files_joins_the_members_that_still_ping_it() {
     }
 }
 
-/// A node that looks for its cluster stops at any moment. Until it reads the answers, all addresses have other owners.
+/// A rejoining node is suspended at an arbitrary point. By the time it reads the responses, every address has been reassigned.
 #[test]
-fn answers_that_waited_during_a_pause_join_no_other_cluster() {
+fn stale_responses_after_suspension_do_not_merge_clusters() {
     let mut merged = Vec::new();
     for has_key in [false, true] {
         for millis in 0..16 {
@@ -332,7 +332,7 @@ fn answers_that_waited_during_a_pause_join_no_other_cluster() {
 }
 
 #[test]
-fn a_node_that_paused_while_it_looked_for_its_cluster_finds_it() {
+fn node_suspended_during_rejoin_finds_its_cluster() {
     for millis in 0..16 {
         let mut world = World::new(millis);
         world.start_from_disks(4);
@@ -348,7 +348,7 @@ fn a_node_that_paused_while_it_looked_for_its_cluster_finds_it() {
 }
 
 #[test]
-fn clusters_stay_apart_whose_nodes_get_each_others_addresses() {
+fn clusters_that_swap_addresses_stay_separate() {
     for seed in 1..4 {
         let mut world = two_clusters(seed);
         // A node of the second cluster gets the address of a failed one of the first.
@@ -360,7 +360,7 @@ fn clusters_stay_apart_whose_nodes_get_each_others_addresses() {
         world.run(120 * SECOND);
         assert_apart(&world);
         assert_eq!(world.status(4, 7), Some(MemberStatus::Alive));
-        // All start again, and two more have changed places.
+        // Restart all nodes, with two more addresses swapped.
         (0..8)
             .filter(|node| *node != 3)
             .for_each(|node| world.kill(node));
@@ -382,7 +382,7 @@ fn clusters_stay_apart_whose_nodes_get_each_others_addresses() {
 }
 
 #[test]
-fn a_cluster_whose_addresses_have_changed_places_finds_itself() {
+fn cluster_with_permuted_addresses_converges() {
     let mut world = World::new(7);
     world.start_from_disks(8);
     (0..8).for_each(|node| world.kill(node));
@@ -392,8 +392,8 @@ fn a_cluster_whose_addresses_have_changed_places_finds_itself() {
     println!("8 nodes that had changed places were one cluster after {took:?}");
 }
 
-/// Advances the time. Nodes that are told to end do so. Returns those that still run.
-fn run_and_end(world: &mut World, time: Duration) -> Vec<usize> {
+/// Advances the time and stops evicted nodes. Returns the nodes that are still running.
+fn run_and_stop_evicted(world: &mut World, time: Duration) -> Vec<usize> {
     let end = world.now + time;
     while world.now < end {
         world.run(SECOND / 10);
@@ -407,7 +407,7 @@ fn run_and_end(world: &mut World, time: Duration) -> Vec<usize> {
 }
 
 #[test]
-fn of_machines_with_one_name_the_first_stays() {
+fn name_conflict_keeps_the_first_node() {
     let seeds = [addr(0), addr(1), addr(2)];
     let seeds: Vec<&str> = seeds.iter().map(String::as_str).collect();
     for (seed, apart) in [(1, 0), (2, 0), (3, 5), (4, 60)] {
@@ -417,9 +417,9 @@ fn of_machines_with_one_name_the_first_stays() {
                 start(&mut world, node, &seeds, |config| {
                     config.name = "n9".to_owned();
                 });
-                run_and_end(&mut world, apart * SECOND);
+                run_and_stop_evicted(&mut world, apart * SECOND);
             }
-            let stay = run_and_end(&mut world, 60 * SECOND);
+            let stay = run_and_stop_evicted(&mut world, 60 * SECOND);
             assert_eq!(stay.len(), 1, "{stay:?} stay of {order:?}, {apart} s apart");
             assert!(apart == 0 || stay == order[..1], "{stay:?} had the name");
         }

@@ -124,7 +124,7 @@ impl Scenario {
         self.send_sized(node, 64)
     }
 
-    /// Has each of the nodes send `count` events, one per `interval`.
+    /// Sends `count` events from each of the nodes, one per `interval`.
     fn stream(&mut self, nodes: &[usize], count: usize, interval: Duration) {
         for _ in 0..count {
             nodes.iter().for_each(|node| drop(self.send(*node)));

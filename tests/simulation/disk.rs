@@ -1,6 +1,6 @@
 //! The simulated disk of a node, and the state in which a crash leaves it.
 
-#![allow(dead_code, reason = "each test program uses a part of it")]
+#![allow(dead_code, reason = "each test binary uses only part of this module")]
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -16,18 +16,18 @@ use serfling::serf::{FileCommand, SerfConfig};
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Disk {
     snapshot: Vec<u8>,
-    /// Number of bytes of the snapshot that survive a power failure for certain.
+    /// Number of snapshot bytes that are guaranteed to survive a power failure.
     synced: usize,
     pub(crate) keyring: Option<String>,
     pub(crate) tags: Option<Tags>,
     /// Whether the disk is full.
     pub(crate) full: bool,
-    /// The longest time for a change.
+    /// Maximum write latency.
     pub(crate) slow: Duration,
 }
 
 impl Disk {
-    /// Makes a change.
+    /// Executes a file command.
     pub(crate) fn carry_out(&mut self, command: FileCommand) -> Result<(), String> {
         if self.full {
             return Err("no space left on device".to_owned());
@@ -51,7 +51,7 @@ impl Disk {
         }
     }
 
-    /// Simulates a power failure: data that were not synced are cut off, and may be followed by zeros.
+    /// Simulates a torn write after a power failure: unsynced data is truncated and may be replaced by zeros.
     pub(crate) fn tear(&mut self, rng: &mut StdRng) {
         let cut = rng.random_range(self.synced..=self.snapshot.len());
         let lost = self.snapshot.len() - cut;
@@ -73,7 +73,7 @@ impl Disk {
             .collect()
     }
 
-    /// The size of the snapshot.
+    /// The memory allocated for the snapshot, in bytes.
     pub(crate) fn snapshot_bytes(&self) -> usize {
         self.snapshot.capacity()
     }

@@ -3,7 +3,7 @@
 //! Duplicate, reordered and stale deliveries fail immediately. Losses can only be judged once the cluster has recovered, by
 //! [`History::unreported_loss`]. Events are identified by their names, and a sender delivers its own event first, when it accepts it.
 
-#![allow(dead_code, reason = "each test program uses a part of it")]
+#![allow(dead_code, reason = "each test binary uses only part of this module")]
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -14,7 +14,7 @@ use serfling::model::Event;
 use serfling::node::NodeEvent;
 use serfling::serf::Recovered;
 
-/// A process: the number of its node, and of its run.
+/// Identifies a process by node number and run number.
 pub(crate) type ProcessId = (usize, u32);
 
 /// An accepted event.

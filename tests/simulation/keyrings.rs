@@ -1,4 +1,4 @@
-//! Replaces keys while nodes are present, absent, or about to return.
+//! Key rotation while nodes are running, partitioned or restarting.
 
 use serfling::cluster::{Cluster, Output};
 use serfling::gossip::internals::{Key, Keyring};
@@ -36,7 +36,7 @@ fn cluster(seed: u64) -> World {
     world
 }
 
-/// Starts an operation on all keyrings and waits for its result.
+/// Starts a cluster-wide key operation and waits for its result.
 fn work(
     world: &mut World,
     node: usize,
@@ -69,8 +69,8 @@ fn remove(number: u8) -> KeyOperation {
     KeyOperation::Remove(key(number).to_base64())
 }
 
-/// Repeats an operation until all nodes have done it, as gossip sometimes misses a node in a cluster of this size.
-fn work_well(world: &mut World, node: usize, operation: &KeyOperation, count: usize) {
+/// Retries an operation until all nodes have applied it, because gossip occasionally misses a node at this cluster size.
+fn retry_key_operation(world: &mut World, node: usize, operation: &KeyOperation, count: usize) {
     let count = count as u64;
     for _ in 0..5 {
         let (report, error) = work(world, node, operation.clone());
@@ -83,13 +83,13 @@ fn work_well(world: &mut World, node: usize, operation: &KeyOperation, count: us
     panic!("it is never done");
 }
 
-fn nobody_was_blamed(world: &mut World) {
+fn assert_no_failures_reported(world: &mut World) {
     for node in 0..COUNT {
         assert!(!blamed(world, node, 0), "n{node}");
     }
 }
 
-fn all_have(world: &World, keys: &[u8]) {
+fn assert_all_keyrings(world: &World, keys: &[u8]) {
     for node in 0..COUNT {
         assert_eq!(
             world.serf(node).gossip().keyring(),
@@ -105,38 +105,39 @@ fn all_have(world: &World, keys: &[u8]) {
 }
 
 #[test]
-fn a_key_is_replaced_and_nobody_fails() {
+fn key_rotation_causes_no_failures() {
     let mut world = cluster(1);
-    work_well(&mut world, 0, &install(2), COUNT);
-    all_have(&world, &[1, 2]);
-    work_well(&mut world, 1, &make_primary(2), COUNT);
-    all_have(&world, &[2, 1]);
-    // The primary key stays, and every node reports that.
+    retry_key_operation(&mut world, 0, &install(2), COUNT);
+    assert_all_keyrings(&world, &[1, 2]);
+    retry_key_operation(&mut world, 1, &make_primary(2), COUNT);
+    assert_all_keyrings(&world, &[2, 1]);
+    // The primary key cannot be removed, so every node reports an error.
     let (report, error) = work(&mut world, 2, remove(2));
     assert_eq!(report.errors, report.responses);
     assert!(error.is_some());
-    work_well(&mut world, 3, &remove(1), COUNT);
-    all_have(&world, &[2]);
+    retry_key_operation(&mut world, 3, &remove(1), COUNT);
+    assert_all_keyrings(&world, &[2]);
     world.run(60 * SECOND);
     assert!(world.converged());
-    nobody_was_blamed(&mut world);
+    assert_no_failures_reported(&mut world);
 }
 
 #[test]
-fn restarts_between_the_steps_do_no_harm() {
+fn key_rotation_survives_restarts_between_steps() {
     let mut world = cluster(2);
     for (victim, operation) in [(5, install(2)), (6, make_primary(2)), (7, remove(1))] {
-        work_well(&mut world, 0, &operation, COUNT);
+        retry_key_operation(&mut world, 0, &operation, COUNT);
         world.kill(victim);
         world.spawn_from_disk(victim);
-        // It finds the others through its snapshot.
+        // The node rejoins using its snapshot.
         world.run_until(60 * SECOND, World::converged);
     }
-    all_have(&world, &[2]);
+    assert_all_keyrings(&world, &[2]);
 }
 
-/// A node with the wrong keys sees all others as failed, and they see it as failed. It keeps trying and does no harm.
-fn stays_alone(world: &mut World, outcast: usize) {
+/// Asserts that a node with the wrong keys and the rest of the cluster see each other as failed, and that its retries do no
+/// harm.
+fn assert_stays_isolated(world: &mut World, outcast: usize) {
     let others: Vec<_> = (0..COUNT).filter(|node| *node != outcast).collect();
     world.run_until(120 * SECOND, |world| {
         others.iter().all(|other| {
@@ -154,7 +155,7 @@ fn stays_alone(world: &mut World, outcast: usize) {
 }
 
 #[test]
-fn a_node_cut_off_during_a_key_change_stays_out_until_it_has_the_key() {
+fn node_partitioned_during_rotation_needs_new_key_to_rejoin() {
     let mut world = cluster(4);
     world.network.put(6, 2);
     world.run_until(60 * SECOND, |world| {
@@ -162,11 +163,11 @@ fn a_node_cut_off_during_a_key_change_stays_out_until_it_has_the_key() {
     });
     world.run(10 * SECOND);
     for operation in [install(2), make_primary(2), remove(1)] {
-        work_well(&mut world, 0, &operation, COUNT - 1);
+        retry_key_operation(&mut world, 0, &operation, COUNT - 1);
     }
     world.network.heal();
-    stays_alone(&mut world, 6);
-    // Its messages change nothing: its user event reaches nobody.
+    assert_stays_isolated(&mut world, 6);
+    // The isolated node's user event reaches no other node.
     world.with(6, |serf, now| {
         serf.user_event(now, "secret", b"", false).unwrap()
     });
@@ -177,5 +178,5 @@ fn a_node_cut_off_during_a_key_change_stays_out_until_it_has_the_key() {
     give(&mut world, 6, &[2]);
     world.spawn_from_disk(6);
     world.run_until(60 * SECOND, World::converged);
-    all_have(&world, &[2]);
+    assert_all_keyrings(&world, &[2]);
 }

@@ -1,4 +1,5 @@
-//! Records what each process of a chaos run has delivered, for the checks of its clients' streams, and its Lamport clocks.
+//! Records each process's delivered events and Lamport clocks during a chaos run, so that client streams can be checked against
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,11 +12,11 @@ pub(crate) use crate::history::ProcessId;
 /// The record of a process.
 #[derive(Debug, Default)]
 pub(crate) struct Process {
-    /// The user events that it has delivered, in order, coalesced ones included.
+    /// Delivered user events in order, including coalesced events.
     pub(crate) told: Vec<(u64, String)>,
-    /// The names of the coalesced ones, which the history checker ignores.
+    /// The names of coalesced events, which the history checker ignores.
     coalesced: BTreeSet<String>,
-    /// The clocks of members, events and queries.
+    /// The member, event and query clocks.
     clocks: [u64; 3],
 }
 
@@ -56,8 +57,8 @@ impl Ledger {
         process.told.push((*ltime, name.clone()));
     }
 
-    /// Checks that a process's clocks never go back.
-    pub(crate) fn look_at_clocks(&mut self, id: ProcessId, serf: &Serf) {
+    /// Checks that a process's Lamport clocks are monotonic.
+    pub(crate) fn assert_clocks_monotonic(&mut self, id: ProcessId, serf: &Serf) {
         const NAMES: [&str; 3] = ["member_time", "event_time", "query_time"];
         let mut clocks = [0; 3];
         serf.visit_stats(&mut |name, figure| {

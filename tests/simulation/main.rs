@@ -1,4 +1,4 @@
-//! Whole clusters in one process, with a simulated network and clock.
+//! Deterministic simulation of whole clusters in one process, with a simulated network and clock.
 
 #![allow(
     clippy::expect_used,
@@ -40,10 +40,10 @@ use self::world::World;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// `tests/scripts/mutations/run` inserts these bugs one after the other, which takes long. This test only checks that the
-/// patches still apply.
+/// `tests/scripts/mutations/run` injects these bugs one at a time, which is slow. This test only checks that the patches still
+/// apply.
 #[test]
-fn every_bug_that_is_put_in_on_purpose_still_applies() {
+fn mutation_patches_still_apply() {
     let root = env!("CARGO_MANIFEST_DIR");
     let folder = std::fs::read_dir(format!("{root}/tests/scripts/mutations")).unwrap();
     let patches: Vec<_> = folder
@@ -94,13 +94,13 @@ fn failures(world: &mut World, node: usize, of: usize) -> usize {
     world.node(node).told.iter().filter(is_it).count()
 }
 
-/// Whether a node was told to go, as another one has its name.
+/// Whether a node was evicted after losing a name conflict.
 fn is_evicted(world: &World, node: usize) -> bool {
     let mut told = world.get(node).unwrap().told.iter();
     told.any(|told| matches!(told, NodeEvent::Output(Output::Evicted { .. })))
 }
 
-/// Whether a node has reported any failure since its first `after` reports.
+/// Whether a node has reported any member failure, ignoring its first `after` events.
 fn blamed(world: &mut World, node: usize, after: usize) -> bool {
     world.node(node).told[after..].iter().any(|told| {
         matches!(told, NodeEvent::Event(Event::Member(event)) if event.kind == MemberEventKind::Failed)
@@ -108,7 +108,7 @@ fn blamed(world: &mut World, node: usize, after: usize) -> bool {
 }
 
 #[test]
-fn a_hundred_nodes_join_hear_and_detect() {
+fn hundred_nodes_join_deliver_events_and_detect_failures() {
     let mut world = cluster(1, 100);
     // An event reaches every node once.
     world.with(7, |serf, now| {
@@ -116,7 +116,7 @@ fn a_hundred_nodes_join_hear_and_detect() {
     });
     world.run(5 * SECOND);
     assert_eq!(heard(&mut world, "deploy"), vec![1; 100]);
-    // Killed nodes are detected within the limits of suspicion in a cluster of a hundred, plus a full round of probes.
+    // Crashes are detected within the suspicion timeout for 100 nodes, plus one full probe round.
     for node in [13, 42, 77] {
         world.kill(node);
     }
@@ -126,14 +126,14 @@ fn a_hundred_nodes_join_hear_and_detect() {
         });
     }
     assert!(world.converged());
-    // One node returns.
+    // One node restarts and rejoins.
     world.spawn(42);
     world.join(42, 3);
     world.run_until(30 * SECOND, World::converged);
 }
 
 #[test]
-fn one_seed_is_one_run() {
+fn simulation_is_deterministic_per_seed() {
     let run = |seed| {
         let mut world = cluster(seed, 20);
         world.kill(3);
@@ -145,7 +145,7 @@ fn one_seed_is_one_run() {
 }
 
 #[test]
-fn nobody_fails_though_a_twentieth_of_all_is_lost() {
+fn no_false_failures_at_5_percent_loss() {
     let mut world = cluster(2, 30);
     world.network.loss = 0.05;
     world.run(120 * SECOND);
@@ -159,7 +159,7 @@ fn nobody_fails_though_a_twentieth_of_all_is_lost() {
 }
 
 #[test]
-fn a_force_left_and_pruned_node_stays_away() {
+fn pruned_node_is_not_resurrected() {
     let mut world = cluster(8, 10);
     world.kill(9);
     world.run_until(60 * SECOND, |world| {
@@ -173,16 +173,16 @@ fn a_force_left_and_pruned_node_stays_away() {
     for node in 0..9 {
         assert_eq!(world.status(node, 9), None);
     }
-    // Push/pulls do not bring it back.
+    // Push/pull does not resurrect the node.
     world.run(300 * SECOND);
     for node in 0..9 {
         assert_eq!(world.status(node, 9), None);
     }
 }
 
-/// Operators remove a machine first, and switch it off afterwards.
+/// Operators may prune a node first and shut it down afterwards.
 #[test]
-fn a_running_node_that_is_pruned_never_fails() {
+fn pruned_running_node_is_never_reported_failed() {
     let mut world = cluster(8, 10);
     // A join intent that is still in flight would be concurrent with the prune, and win.
     world.run(5 * SECOND);
@@ -202,7 +202,7 @@ fn a_running_node_that_is_pruned_never_fails() {
 }
 
 #[test]
-fn a_node_paused_for_long_blames_nobody_and_is_told_what_it_has_missed() {
+fn resumed_node_reports_no_failures_and_catches_up() {
     let mut world = cluster(5, 10);
     world.pause(5);
     world.run_until(60 * SECOND, |world| {
@@ -218,12 +218,12 @@ fn a_node_paused_for_long_blames_nobody_and_is_told_what_it_has_missed() {
     world.resume(5);
     world.run_until(120 * SECOND, World::converged);
     assert!(!blamed(&mut world, 5, before));
-    // Sooner than by the next push/pull.
+    // The event arrives before the next periodic push/pull.
     world.run(5 * SECOND);
     assert_eq!(heard(&mut world, "deploy"), [1; 10]);
 }
 
-/// The network may be split for one minute or ten, in halves or with a small part.
+/// Covers partitions of one to ten minutes, with both even and uneven splits.
 #[test]
 fn healed_partition_converges_within_the_reconnect_interval() {
     for (seed, count, apart, minutes) in [(6, 40, 20, 1), (7, 20, 3, 10), (8, 12, 6, 2)] {
@@ -238,9 +238,9 @@ fn healed_partition_converges_within_the_reconnect_interval() {
     }
 }
 
-/// A node sends its own news at once, even if it has just gossiped.
+/// A node sends its own events immediately, even if it has just gossiped.
 #[test]
-fn a_busy_cluster_is_as_quick_as_a_quiet_one() {
+fn event_latency_stays_low_under_load() {
     // In the largest cluster most nodes have not probed each other yet.
     for (count, rates, median, most) in [
         (2, &[1, 3, 10, 50][..], 5.0, 25.0),
@@ -249,7 +249,7 @@ fn a_busy_cluster_is_as_quick_as_a_quiet_one() {
         (100, &[1], 30.0, 100.0),
     ] {
         let mut world = cluster(11, count);
-        // Until every node has probed every other.
+        // Wait until every node has probed every other node.
         world.run(40 * SECOND);
         for rate in rates {
             let rate = f64::from(*rate);
@@ -276,10 +276,10 @@ fn a_busy_cluster_is_as_quick_as_a_quiet_one() {
     }
 }
 
-/// Each packet of an event may be lost. Once later events have come, it is missed, and looked for sooner than states are usually
-/// compared.
+/// All packets that carry an event may be lost. Later events reveal the gap, which is repaired before the next periodic
+/// push/pull.
 #[test]
-fn what_gossip_loses_of_many_events_comes_within_seconds() {
+fn lost_events_are_repaired_within_seconds() {
     for (seed, count) in [(51, 2), (53, 3), (54, 10)] {
         let mut world = cluster(seed, count);
         world.network.loss = 0.1;

@@ -1,4 +1,4 @@
-//! Clusters with a key merge while events and queries are on their way. Nothing may get lost.
+//! Encrypted clusters merge while events and queries are in flight, and none may be lost.
 
 use std::time::Duration;
 
@@ -47,12 +47,12 @@ fn nothing_is_lost_when_clusters_merge() {
         let count = sizes[0] + sizes[1];
         start(&mut world, 0..sizes[0]);
         start(&mut world, sizes[0]..count);
-        // The clocks of the two differ.
+        // Make the Lamport clocks of the two clusters diverge.
         (0..5).for_each(|_| tell(&mut world, 0, "early"));
         world.run(SECOND);
         let joins = world.rng.random_range(sizes[0]..count);
         let other = world.rng.random_range(0..sizes[0]);
-        // Otherwise it skips events of its own cluster too, whose clock is behind.
+        // Without replay, the node would also skip events of its own cluster, whose clock is behind.
         let (addresses, replay) = (vec![World::addr(other).to_string()], true);
         world.with(joins, |serf, now| {
             serf.start(now, Operation::Join { addresses, replay })

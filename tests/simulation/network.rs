@@ -1,8 +1,8 @@
-//! The simulated network: connectivity, delays, and the loss of packets and streams' data.
+//! The simulated network: connectivity, latency, and loss of packets and stream segments.
 //!
-//! Lost packets stay lost. Lost data of a stream are sent again, as with TCP: see [`Network::retransmission`].
+//! Lost packets are not retransmitted. Lost stream segments are, as in TCP: see [`Network::retransmission`].
 
-#![allow(dead_code, reason = "each test program uses a part of it")]
+#![allow(dead_code, reason = "each test binary uses only part of this module")]
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -10,45 +10,45 @@ use std::time::Duration;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-/// First byte of a packet with a checksum, which reveals changes.
+/// First byte of a packet that carries a checksum, which makes corruption detectable.
 const HAS_CHECKSUM: u8 = 12;
 
-/// Time until a lost request for a connection is repeated (RFC 6298, and Linux).
+/// Initial retransmission timeout for a SYN (RFC 6298, and Linux).
 pub(crate) const OPENING_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time until a lost segment is repeated. This is Linux's minimum, as round trips are short here.
+/// Retransmission timeout for a segment. This is Linux's minimum, because simulated round trips are short.
 pub(crate) const SEGMENT_TIMEOUT: Duration = Duration::from_millis(200);
-/// Number of transmissions before the sender gives up. Nodes give up a stream much earlier.
+/// Number of transmissions before the sender gives up. Nodes time out a stream much earlier.
 const TRANSMISSIONS_MAX: u32 = 8;
-/// Data in a segment, in bytes: those that fit into an Ethernet frame.
+/// Maximum segment size on Ethernet, in bytes.
 const SEGMENT_BYTES_MAX: usize = 1448;
 
-/// The properties of the network. Shares are from 0 to 1.
+/// The properties of the network. Probabilities range from 0 to 1.
 #[derive(Debug, Clone)]
 pub(crate) struct Network {
-    /// The range of a packet's random delay. A long range changes the order of packets.
+    /// The range of a packet's random delay. A wide range reorders packets.
     pub(crate) delay: (Duration, Duration),
-    /// Share of lost packets and stream segments.
+    /// Probability that a packet or stream segment is lost.
     pub(crate) loss: f64,
-    /// Share of packets that arrive twice.
+    /// Probability that a packet is duplicated.
     pub(crate) duplication: f64,
-    /// Share of packets that are changed, if the receiver can detect it.
+    /// Probability that a packet is corrupted. Applies only if the receiver can detect corruption.
     pub(crate) corruption: f64,
-    /// Share of stream pieces at which the stream breaks.
+    /// Probability that a stream breaks, per chunk.
     pub(crate) cuts: f64,
-    /// Largest piece of a stream that arrives at once, in bytes.
+    /// Maximum size of a delivered stream chunk, in bytes.
     pub(crate) piece_bytes: usize,
-    /// The islands of each node, as bits. Nodes on a common island reach each other. If this is empty, all are on the
-    /// first.
+    /// For each node, a bit mask of the partitions it belongs to. Nodes that share a partition can reach each other. Nodes
+    /// without an entry are in the first partition.
     islands: Vec<u8>,
-    /// Pairs of nodes between which nothing arrives, in this direction.
+    /// Blocked directed links, as `(from, to)`.
     deaf: HashSet<(usize, usize)>,
-    /// Nodes behind masquerading: they send packets and open streams, and nobody else does to them.
+    /// Nodes behind NAT, which can send packets and open streams but receive no packets or inbound connections.
     masked: HashSet<usize>,
-    /// Nodes that only streams reach and leave.
+    /// Nodes whose UDP traffic is blocked in both directions.
     no_packets: HashSet<usize>,
     /// Nodes that cannot open TCP connections.
     no_connections: HashSet<usize>,
-    /// Whether packets are encrypted, so that every change is detected.
+    /// Whether packets are encrypted, which makes all corruption detectable.
     pub(crate) encrypted: bool,
 }
 
@@ -70,7 +70,7 @@ impl Network {
         }
     }
 
-    /// Puts a node on these islands, given as bits.
+    /// Assigns a node to the partitions in the bit mask `islands`.
     pub(crate) fn put(&mut self, node: usize, islands: u8) {
         if self.islands.len() <= node {
             self.islands.resize(node + 1, 1);
@@ -97,7 +97,7 @@ impl Network {
         !self.no_connections.contains(&from) && !self.is_masked(to)
     }
 
-    /// Puts a node behind masquerading.
+    /// Puts a node behind NAT.
     pub(crate) fn mask(&mut self, node: usize) {
         self.masked.insert(node);
     }
@@ -106,7 +106,7 @@ impl Network {
         self.masked.contains(&node)
     }
 
-    /// Removes all splits and blocks.
+    /// Removes all partitions and blocks.
     pub(crate) fn heal(&mut self) {
         self.islands.clear();
         self.deaf.clear();
@@ -140,12 +140,12 @@ impl Network {
         delays.into_iter()
     }
 
-    /// The additional delay of a stream's data after losses. They are repeated after `timeout`, then after twice that
-    /// time, and so on. `None` if the sender gives up.
+    /// The extra delay that loss adds to stream data. Retransmission uses exponential backoff, starting at `timeout`. Returns
+    /// `None` if the sender gives up.
     ///
-    /// A lost acknowledgement causes no delay, as the receiver has the data. Each segment waits for its own timeout, as
-    /// if the window were always open. Real TCP often detects a loss earlier if more data follow, but most streams here
-    /// have only one or two segments.
+    /// A lost ack causes no delay, because the receiver already has the data. Each segment waits for its own timeout, as if the
+    /// window were always open. Real TCP often recovers sooner when more data follows, but most streams here have only one or
+    /// two segments.
     pub(crate) fn retransmission(&self, rng: &mut StdRng, timeout: Duration) -> Option<Duration> {
         let mut late = Duration::ZERO;
         for times in 0..TRANSMISSIONS_MAX {
@@ -162,7 +162,7 @@ impl Network {
         self.loss > 0.0 && rng.random::<f64>() < self.loss
     }
 
-    /// The size of the pieces that arrive, or are lost, as a whole.
+    /// The size of the chunks that are delivered or lost as a unit.
     pub(crate) fn piece_bytes(&self) -> usize {
         let segment = if self.loss > 0.0 {
             SEGMENT_BYTES_MAX
@@ -172,7 +172,7 @@ impl Network {
         self.piece_bytes.clamp(1, segment)
     }
 
-    /// Changes a packet at random, if the receiver can detect it.
+    /// Randomly corrupts a packet, provided that the receiver can detect it.
     pub(crate) fn touch(&self, rng: &mut StdRng, packet: &mut Vec<u8>) {
         let can_tell = self.encrypted || packet.first() == Some(&HAS_CHECKSUM);
         if !can_tell || rng.random::<f64>() >= self.corruption {
@@ -180,7 +180,7 @@ impl Network {
         }
         if rng.random::<bool>() {
             packet.truncate(rng.random_range(0..packet.len()));
-            // Keep the checksum's mark, as the rest could be read as another packet.
+            // Keep the checksum marker, because the remainder could parse as a different packet.
             packet.truncate(if self.encrypted { packet.len() } else { 3 });
         } else if packet.len() > 5 {
             let at = rng.random_range(5..packet.len());

@@ -1,5 +1,5 @@
-//! Messages of outsiders: forged, or recorded and sent again. What they say of a live member does not last, and nobody hears less
-//! because of them.
+//! Forged and replayed messages from non-members. False claims about a live member are refuted, and event delivery is
+//! unaffected.
 
 use serfling::gossip::internals::{Claim, Message, Ping, Versions};
 use serfling::serf::internals::{LeaveMessage, UserEventMessage};
@@ -15,10 +15,10 @@ fn tell(world: &mut World, node: usize, message: &Message<'_>) {
     world.inject(node, World::addr(OUTSIDER), message.to_bytes());
 }
 
-/// It hears what is said of it, and refutes it. A removal for good is no claim but an order, which Serf's operators give to members
-/// that run.
+/// The member learns of the claim and refutes it. Pruning is not covered: it is a command rather than a claim, and Serf
+/// operators apply it to running members.
 #[test]
-fn a_live_member_is_alive_again_soon_whatever_is_said_of_it() {
+fn live_member_refutes_forged_claims() {
     let mut leave = Vec::new();
     LeaveMessage {
         ltime: 100,
@@ -43,7 +43,7 @@ fn a_live_member_is_alive_again_soon_whatever_is_said_of_it() {
     ] {
         for (seed, count) in [(31, 3), (32, 20)] {
             let mut world = cluster(seed, count);
-            // At first, the nodes compare their states more often.
+            // Wait out the initial period of more frequent push/pulls.
             world.run(40 * SECOND);
             tell(&mut world, 0, &message);
             while world.converged() {
@@ -57,10 +57,10 @@ fn a_live_member_is_alive_again_soon_whatever_is_said_of_it() {
     }
 }
 
-/// A member behind masquerading sends from an address that nobody has announced. Anybody can record pings, and send them to
-/// another node than the one that they were for.
+/// A member behind NAT sends from an address that no member advertises. An attacker can also capture pings and replay them to a
+/// different node.
 #[test]
-fn pings_for_another_node_mute_nobody() {
+fn misdirected_pings_do_not_suppress_events() {
     const EVENTS: u64 = 20;
     for (name, from) in [("n2", 2), ("n7", 2), ("n7", 7), ("", OUTSIDER)] {
         let mut world = cluster(33, 5);

@@ -1,4 +1,4 @@
-//! The agent's program in a simulated process, and a record of its events.
+//! Runs the agent's `Program` in a simulated process and records the node's events.
 
 use std::sync::OnceLock;
 use std::time::Instant;

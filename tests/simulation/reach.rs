@@ -1,4 +1,4 @@
-//! Networks in which not everybody reaches everybody, or not all the time.
+//! Networks with partial or intermittent connectivity.
 
 use std::time::Duration;
 
@@ -7,12 +7,12 @@ use serfling::cluster::Cluster;
 use super::world::World;
 use super::{SECOND, cluster, failures, heard};
 
-/// For two seconds, nothing reaches a node. Gossip has forgotten the event when it is back.
+/// A node is unreachable for two seconds. By the time it is back, gossip has stopped retransmitting the event.
 #[test]
-fn an_event_during_a_short_gap_comes_right_after_it() {
+fn event_missed_during_short_outage_arrives_soon_after() {
     for (seed, count) in [(51, 2), (52, 3), (53, 5), (54, 20), (55, 5), (56, 5)] {
         let mut world = cluster(seed, count);
-        // At first, the nodes compare their states more often.
+        // Wait out the initial period of more frequent push/pulls.
         world.run(40 * SECOND + Duration::from_millis(170) * seed as u32);
         world.network.put(1, 2);
         world.run(SECOND);
@@ -31,7 +31,7 @@ fn an_event_during_a_short_gap_comes_right_after_it() {
     }
 }
 
-/// Others hear it, and it joins over streams, but nobody can send it a packet or open a stream to it.
+/// The node can send packets and join over TCP, but cannot receive packets or inbound connections.
 #[test]
 fn a_node_that_can_only_send_does_not_flap() {
     for seed in 61..64 {
@@ -44,7 +44,7 @@ fn a_node_that_can_only_send_does_not_flap() {
             let failures = failures(&mut world, node, 4);
             assert!(failures <= 1, "n{node} saw it fail {failures} times");
         }
-        // Once others reach it, it is a member.
+        // The node becomes a member once it is reachable.
         world.network.heal();
         world.run_until(60 * SECOND, World::converged);
     }

@@ -1,4 +1,4 @@
-//! Nodes return: with only their snapshot, at another address, or many at once. They must not report an event twice.
+//! Node restarts: with only a snapshot, at a new address, or many at the same time. No event may be delivered twice.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ fn cluster(seed: u64) -> World {
     world
 }
 
-/// A node's clocks of events and queries.
+/// A node's event and query clocks.
 fn clocks(world: &World, node: usize) -> [u64; 2] {
     let mut clocks = [0; 2];
     world.serf(node).visit_stats(&mut |name, value| {
@@ -31,10 +31,10 @@ fn clocks(world: &World, node: usize) -> [u64; 2] {
     clocks
 }
 
-/// Each node first joins one other, and soon looks for the missing nodes of its snapshot. Some start before others are
-/// running. The clocks that the others reported are not lost.
+/// Each node first joins one peer, then reconnects to the remaining members in its snapshot. Some nodes start before their peers
+/// are up. Clock values learned from peers survive the restart.
 #[test]
-fn a_restart_of_all_is_over_within_ten_seconds_and_no_clock_goes_back() {
+fn full_restart_converges_in_ten_seconds_with_monotonic_clocks() {
     for seed in 20..24 {
         let mut world = World::new(seed);
         let count = 40;
@@ -44,10 +44,10 @@ fn a_restart_of_all_is_over_within_ten_seconds_and_no_clock_goes_back() {
                 serf.user_event(now, "deploy", b"", false).unwrap();
                 serf.query(now, QueryRequest::default()).unwrap();
             });
-            // Until the last event is in every snapshot, and some nodes have sent their clocks to others.
+            // Wait until the last event is in every snapshot and some nodes have exchanged clocks.
             world.run(20 * SECOND);
         }
-        // A node without recent events has nevertheless got the clocks.
+        // A node that has seen no recent events still learns the clocks.
         world.spawn_from_disk(count);
         world.join(count, 0);
         world.run(2 * SECOND);
@@ -68,9 +68,9 @@ fn a_restart_of_all_is_over_within_ten_seconds_and_no_clock_goes_back() {
     }
 }
 
-/// Each half first finds itself through its snapshots, and continues to look for the other.
+/// Each half first re-forms from its snapshots, and keeps trying to reconnect to the other half.
 #[test]
-fn halves_that_took_each_other_for_failed_find_each_other_after_an_outage_of_all() {
+fn partitioned_halves_reconnect_after_full_outage() {
     let mut world = cluster(8);
     let half = COUNT / 2;
     (0..half).for_each(|node| world.network.put(node, 2));
@@ -86,7 +86,7 @@ fn halves_that_took_each_other_for_failed_find_each_other_after_an_outage_of_all
 }
 
 #[test]
-fn a_left_node_comes_back_at_another_address() {
+fn left_node_rejoins_at_new_address() {
     let mut world = cluster(4);
     for with_snapshot in [true, false] {
         world.with(4, |serf, now| serf.start(now, Operation::Leave));
@@ -100,7 +100,7 @@ fn a_left_node_comes_back_at_another_address() {
             world.disks.remove(&4);
         }
         world.spawn_from_disk(4);
-        // It left, so it stays away until an operator makes it join.
+        // The node left gracefully, so it does not rejoin until an operator tells it to.
         world.run(30 * SECOND);
         assert_eq!(world.status(0, 4), Some(MemberStatus::Left));
         world.join(4, 2);
@@ -108,7 +108,7 @@ fn a_left_node_comes_back_at_another_address() {
     }
 }
 
-/// The other nodes have its old address. They ping both addresses and believe the one that answers.
+/// Its peers still have the old address. They ping both addresses and keep the one that responds.
 #[test]
 fn a_node_that_moves_is_believed_within_three_seconds() {
     for seed in 5..8 {
@@ -125,9 +125,9 @@ fn a_node_that_moves_is_believed_within_three_seconds() {
     }
 }
 
-/// The other one still knows it by its old address, and is the majority.
+/// The only peer still has the old address, and constitutes the majority.
 #[test]
-fn one_of_two_that_restarts_at_another_address_keeps_its_name() {
+fn address_change_in_two_node_cluster_keeps_the_name() {
     for (seed, with_snapshot) in [(8, true), (9, false)] {
         let mut world = World::new(seed);
         world.start_from_disks(2);
@@ -146,7 +146,7 @@ fn one_of_two_that_restarts_at_another_address_keeps_its_name() {
 }
 
 #[test]
-fn an_event_is_not_told_twice_though_its_node_restarts() {
+fn event_is_not_redelivered_after_restart() {
     let mut world = cluster(6);
     let tell = |world: &mut World, node, name| {
         world.with(node, |serf, now| {
@@ -156,7 +156,7 @@ fn an_event_is_not_told_twice_though_its_node_restarts() {
     tell(&mut world, 2, "early");
     world.run(3 * SECOND);
     assert_eq!(heard(&mut world, "early"), vec![1; COUNT]);
-    // The other nodes send it to those that return, among them its sender.
+    // Peers offer the event to the restarted nodes, which include its sender.
     for node in [2, 5, 8] {
         world.kill(node);
         world.run(SECOND);
@@ -173,9 +173,9 @@ fn an_event_is_not_told_twice_though_its_node_restarts() {
     assert_eq!(heard(&mut world, "late"), vec![1; COUNT]);
 }
 
-/// Only events that the crash has removed from the snapshot may be reported again: those of half a second.
+/// Only events that the crash kept out of the snapshot may be redelivered, which means the last half second.
 #[test]
-fn an_event_that_the_snapshot_missed_is_told_again() {
+fn event_missing_from_snapshot_is_redelivered() {
     let mut world = cluster(7);
     world.with(2, |serf, now| {
         serf.user_event(now, "news", b"", false).unwrap()
@@ -194,7 +194,7 @@ fn an_event_that_the_snapshot_missed_is_told_again() {
     });
 }
 
-/// The messages of an event and a query from this time.
+/// An encoded event and query with the given Lamport time.
 fn recorded(name: &str, ltime: u64) -> [Vec<u8>; 2] {
     let [mut event, mut query] = [Vec::new(), Vec::new()];
     UserEventMessage {
@@ -221,9 +221,9 @@ fn recorded(name: &str, ltime: u64) -> [Vec<u8>; 2] {
     [event, query]
 }
 
-/// The others have old events for it, and somebody who has recorded messages sends them again.
+/// Its peers still hold old events, and an attacker replays captured messages.
 #[test]
-fn a_node_that_has_lost_its_snapshot_does_nothing_of_the_past_again() {
+fn node_without_snapshot_ignores_old_events_and_queries() {
     let mut world = super::cluster(9, 5);
     let tell = |world: &mut World, name: &str| {
         world.with(0, |serf, now| {

@@ -1,9 +1,9 @@
-//! A cluster under attack: by a stranger without the key, a key holder, a client, or a lying member. Meanwhile it must
-//! answer queries and key operations, and its memory must stay limited. Afterwards all live members must be seen as
-//! alive.
+//! Simulates a cluster under attack by a non-member without the encryption key, a key holder, an RPC client, or a malicious
+//! member. During the attack, queries and key operations must complete and memory must stay bounded. Afterwards, all live
+//! members must be seen as alive.
 //!
-//! These runs are separate, as the normal simulation accounts for every failure, event and packet, which is impossible
-//! if somebody lies.
+//! These runs are separate from the chaos simulation, which accounts for every failure, event and packet. That accounting is
+//! impossible when messages are forged.
 
 mod attacks;
 
@@ -29,7 +29,7 @@ use self::attacks::Attacker;
 
 const SECOND: Duration = Duration::from_secs(1);
 const TICK: Duration = Duration::from_millis(100);
-/// Number of attacked nodes. More than half of them must answer a query, although packets are lost.
+/// Number of attacked nodes. A majority must ack each query despite packet loss.
 const NODES: usize = 5;
 /// Low limits, so that the attacks reach them.
 const UNVERIFIED: UnverifiedLimits = UnverifiedLimits {
@@ -38,21 +38,21 @@ const UNVERIFIED: UnverifiedLimits = UnverifiedLimits {
 };
 const RECEIVED_MAX: usize = 64;
 const ASKED_MAX: usize = 64;
-/// Upper limit for an attacker's messages per tick. The nodes pass on many of them, as far as gossip has room.
+/// Maximum number of attack messages per tick. The nodes rebroadcast many of them, as gossip capacity allows.
 const ATTACKS_MAX: usize = 10;
 /// Time limit for recovery after the attack: suspicions and some push/pulls.
-const WELL_AGAIN: Duration = Duration::from_secs(300);
+const SIEGE_RECOVERY_MAX: Duration = Duration::from_secs(300);
 
 /// The attacker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
-    /// Sends packets without the key to nodes that need it.
+    /// Sends unencrypted packets to an encrypted cluster.
     Stranger,
     /// Sends packets that all nodes accept.
     Insider,
-    /// Is a member that answers pings, and lies.
+    /// A member that acks pings and sends forged messages.
     Liar,
-    /// Is connected to the RPC port.
+    /// A client on the RPC port.
     Client,
 }
 
@@ -63,11 +63,11 @@ struct Siege {
     kind: Kind,
     attacker: Attacker,
     client: Option<(usize, SessionId)>,
-    /// The current query of the bystander, and the nodes that have answered.
+    /// The bystander's current query, and the nodes that have acked it.
     asked: Option<(usize, QueryId, BTreeSet<String>)>,
     keys: Option<(usize, OperationId)>,
     asked_times: u64,
-    /// Number of queries that most nodes have answered.
+    /// Number of queries that a majority of nodes acked.
     answered: u64,
     lists_asked: u64,
     listed: u64,
@@ -75,7 +75,7 @@ struct Siege {
     over: bool,
 }
 
-/// Runs a seed to its end.
+/// Runs the simulation for one seed.
 pub(crate) fn run(options: Options) -> Summary {
     let mut siege = Siege::new(options);
     siege.begin();
@@ -161,7 +161,7 @@ impl Siege {
         }
     }
 
-    /// Sends a message to a node, from the forged address of a member.
+    /// Sends a message to a node, spoofing a member's source address.
     fn inject(&mut self, node: usize, message: &[u8]) {
         let packet = self.attacker.seal(message);
         let from = World::addr(0);
@@ -187,13 +187,13 @@ impl Siege {
         }
     }
 
-    /// The client sends as much as its node reads, and reads everything.
+    /// Sends client input if the node is reading, and drains all output.
     fn client_says(&mut self, bytes: &[u8]) {
         let Some((node, id)) = self.client else {
             return;
         };
         let now = self.world.now;
-        let mut gathered = rpc::Gathered::default();
+        let mut gathered = rpc::GatherBuffer::default();
         let hub = &mut self.world.node(node).hub;
         if hub.connections().wants_read(id) {
             hub.handle_bytes(now, id, bytes);
@@ -220,7 +220,7 @@ impl Siege {
         let query = self.world.with(node, |serf, now| serf.query(now, request));
         self.asked = Some((node, query.expect("it is small"), BTreeSet::new()));
         self.asked_times += 1;
-        // With many invented members, a node waits long for their answers.
+        // With many spoofed members, a key operation waits a long time for responses.
         if self.keys.is_none() {
             let list = Operation::Key(KeyOperation::List);
             let operation_id = self.world.with(node, |serf, now| serf.start(now, list));
@@ -253,7 +253,7 @@ impl Siege {
         }
         if let Some((at, id)) = self.client.filter(|(at, _)| *at == node) {
             let closed = self.world.node(at).closed.contains(&id);
-            assert!(!closed, "a client is closed that kept to the protocol");
+            assert!(!closed, "a client that followed the protocol was closed");
         }
     }
 
@@ -314,7 +314,7 @@ impl Siege {
         }
     }
 
-    /// Checks that a node's memory is limited.
+    /// Checks that a node's state stays within its bounds.
     fn check_bounds(&mut self, node: usize) {
         let process = self.world.node(node);
         let (serf, rpc) = (process.hub.cluster(), process.hub.sessions());
@@ -348,13 +348,16 @@ impl Siege {
         let begin = self.world.now;
         while let Some(wrong) = self.disbelief() {
             let waited = self.world.now - begin;
-            assert!(waited < WELL_AGAIN, "it does not get well: {wrong}");
+            assert!(
+                waited < SIEGE_RECOVERY_MAX,
+                "the cluster did not recover: {wrong}"
+            );
             self.pass(SECOND);
         }
         if self.options.trace {
             println!("{:?}: well after {:?}", self.kind, self.world.now - begin);
         }
-        // The last query may not have ended.
+        // The last query may still be open.
         let (asked, answered) = (self.asked_times - 1, self.answered);
         assert!(
             answered >= asked,
@@ -373,7 +376,7 @@ impl Siege {
         assert_eq!((&self.asked, self.keys), (&None, None), "it is not done");
     }
 
-    /// A node with a wrong view of a live member.
+    /// Describes a node with a wrong view of a live member, if any.
     fn disbelief(&self) -> Option<String> {
         let pairs = (0..NODES).flat_map(|node| (0..NODES).map(move |other| (node, other)));
         let mut wrong = pairs

@@ -1,6 +1,6 @@
-//! Runs seeds of the simulation: a few among the tests, any number on demand. See `--help`.
+//! The simulation runner. It runs a few seeds as part of the test suite, or any number on demand. See `--help`.
 //!
-//! A failing seed is printed with the command that repeats it.
+//! A failing seed is printed with the command that reproduces it.
 
 #![allow(
     clippy::expect_used,

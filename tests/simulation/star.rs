@@ -1,4 +1,4 @@
-//! Sites that reach only the one in the middle, as with a VPN without routes between them.
+//! Hub-and-spoke networks, such as a VPN with no routes between its sites.
 
 use serfling::cluster::{Cluster, Output};
 use serfling::gossip::internals::{Claim, Message};
@@ -9,7 +9,7 @@ use serfling::rpc;
 use super::world::{Owner, World};
 use super::{SECOND, blamed, failures, heard, is_evicted};
 
-/// Nodes of which the outer ones reach only the first.
+/// A cluster in which node 0 is the hub and the spokes cannot reach each other.
 fn star(seed: u64, count: usize) -> World {
     let mut world = World::new(seed);
     for one in 1..count {
@@ -27,7 +27,7 @@ fn star(seed: u64, count: usize) -> World {
 }
 
 #[test]
-fn nobody_is_taken_for_failed() {
+fn unreachable_spokes_are_not_reported_failed() {
     for seed in 71..74 {
         let count = 8;
         let mut world = star(seed, count);
@@ -39,9 +39,9 @@ fn nobody_is_taken_for_failed() {
     }
 }
 
-/// A member that fails again before it has answered is taken back only once it answers, which it can't do directly.
+/// A flapping member is readmitted only after it responds, which a spoke cannot do directly.
 #[test]
-fn a_member_that_comes_and_goes_is_taken_back() {
+fn flapping_spoke_is_readmitted() {
     for seed in 81..84 {
         let mut world = star(seed, 4);
         world.run(60 * SECOND);
@@ -57,12 +57,12 @@ fn a_member_that_comes_and_goes_is_taken_back() {
     }
 }
 
-/// The one in the middle passes on what the outer ones send, and their answers.
+/// The hub relays the spokes' messages and responses.
 #[test]
-fn everybody_hears_and_answers_everybody() {
+fn events_and_queries_reach_all_spokes() {
     for (seed, count) in [(75, 5), (76, 6), (77, 7), (78, 8), (79, 51)] {
         let mut world = star(seed, count);
-        // Until each outer node has missed the direct answers of each other one a few times.
+        // Wait until direct probes between every pair of spokes have failed a few times.
         world.run(SECOND * (20 + 10 * count as u32));
         for number in 0..10 {
             let sender = 1 + number % (count - 1);
@@ -102,9 +102,9 @@ fn refuted(world: &World, node: usize) -> u64 {
     refuted.unwrap()
 }
 
-/// After a failed probe of a node that never answered, others like it are asked whether they live.
+/// After a failed probe of a node that has never responded, the other such nodes are checked too.
 #[test]
-fn a_failure_soon_after_the_start_makes_nobody_else_suspect() {
+fn early_failure_does_not_make_other_spokes_suspect() {
     let count = 10;
     for seed in 91..96 {
         let mut world = star(seed, count);
@@ -116,7 +116,7 @@ fn a_failure_soon_after_the_start_makes_nobody_else_suspect() {
 }
 
 #[test]
-fn a_site_that_gets_another_address_is_believed() {
+fn spoke_address_change_is_accepted() {
     for seed in 101..106 {
         let mut world = star(seed, 6);
         world.run(60 * SECOND);
@@ -132,7 +132,7 @@ fn a_site_that_gets_another_address_is_believed() {
 }
 
 #[test]
-fn a_member_that_was_removed_for_good_may_join_again() {
+fn pruned_spoke_can_rejoin() {
     for seed in 111..116 {
         let mut world = star(seed, 6);
         world.run(60 * SECOND);
@@ -152,7 +152,7 @@ fn a_member_that_was_removed_for_good_may_join_again() {
 }
 
 #[test]
-fn of_two_sites_with_one_name_the_later_one_goes() {
+fn name_conflict_evicts_the_later_spoke() {
     for seed in 121..126 {
         let count = 6;
         let mut world = star(seed, count);

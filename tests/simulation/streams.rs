@@ -1,4 +1,4 @@
-//! Streams between nodes. Data arrive in order, perhaps in pieces and, after losses, late. Streams may break.
+//! Simulated TCP streams. Data arrives in order, but may be fragmented or delayed by retransmission, and streams may break.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ pub(super) struct End {
     peer: Option<(usize, StreamId)>,
     /// The arrival time of the last piece that was sent. Later pieces must not arrive earlier.
     arrives: Instant,
-    /// Whether the stream is broken, so that nothing arrives any more.
+    /// Whether the stream is broken and delivers no more data.
     broken: bool,
 }
 
@@ -40,7 +40,7 @@ impl World {
         self.streams.insert(end, state);
     }
 
-    /// Opens a stream for a node. If nobody has the address, there is no answer.
+    /// Opens a stream for a node. A connection attempt to an unused address gets no response.
     pub(super) fn connect(&mut self, node: usize, stream: StreamId, to: SocketAddr) {
         self.put_end((node, stream), None, self.now);
         let other = self.reachable(node, to);
@@ -53,7 +53,7 @@ impl World {
         }
     }
 
-    /// Refuses a stream, as nobody listens.
+    /// Refuses a connection because no process is listening.
     pub(super) fn refuse(&mut self, opener: usize, stream: StreamId) {
         if let Some(late) = self.network.retransmission(&mut self.rng, OPENING_TIMEOUT) {
             let delay = self.network.delay.1 + late;
@@ -109,8 +109,7 @@ impl World {
         }
     }
 
-    /// Closes one end of a stream. The other end learns of it after all data. A normal end is repeated until it
-    /// arrives; a reset is not.
+    /// Closes one end of a stream. The peer is notified after all data has arrived. A FIN is retransmitted; a reset is not.
     pub(super) fn end_stream(&mut self, node: usize, stream: StreamId, error: Option<String>) {
         let Some(end) = self.streams.remove(&(node, stream)) else {
             return;
@@ -136,7 +135,7 @@ impl World {
     pub(super) fn end_streams(&mut self, node: usize) {
         let mut ends: Vec<_> = self.streams.keys().copied().collect();
         ends.retain(|(owner, _)| *owner == node);
-        // Use the same order in every run.
+        // Sort to keep runs deterministic.
         ends.sort_by_key(|(_, stream)| format!("{stream:?}"));
         for (_, stream) in ends {
             self.end_stream(node, stream, reset());

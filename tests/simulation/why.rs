@@ -1,4 +1,4 @@
-//! Why a member failed, as every other one knows it: after a minute, and hours later.
+//! Every node can report why a member failed, both a minute and hours later.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 const FAILED: usize = 3;
 
 #[test]
-fn every_member_names_the_cause_for_hours() {
+fn failure_cause_is_reported_by_all_members_for_hours() {
     type Make = fn(&mut World);
     let cases: [(Make, &str); 2] = [
         (|world| world.kill(FAILED), "refused connections"),

@@ -1,11 +1,11 @@
-//! A simulated network and clock for many nodes in one process. A seed always gives the same run.
+//! A deterministic discrete-event simulator that runs many nodes in one process. The same seed always produces the same run.
 //!
-//! Every node is a complete agent without its sockets: the agent's program around a [`Node`](serfling::node::Node). The
-//! world carries out its commands for network, disk and child processes after a delay, or never. The time jumps from
-//! one event to the next. A process sleeps exactly until its `poll_timeout`, and only inputs wake it earlier. On each
-//! wake-up the world checks that it has not slept on work or past a deadline.
+//! Each node is a complete agent without sockets: the agent's `Program` around a [`Node`](serfling::node::Node). The world
+//! executes its network, disk and child process commands after a delay, or drops them. Time jumps from one event to the next. A
+//! process sleeps exactly until its `poll_timeout` unless an input arrives earlier. On each wakeup, the world checks that the
+//! process has not slept on pending work or past a deadline.
 
-#![allow(dead_code, reason = "each test program uses a part of it")]
+#![allow(dead_code, reason = "each test binary uses only part of this module")]
 
 #[path = "owner.rs"]
 mod owner;
@@ -42,18 +42,19 @@ use self::streams::End;
 const PORT: u16 = 7946;
 /// The wall-clock time at which every simulation begins.
 const WALL_CLOCK: Duration = Duration::from_secs(1_800_000_000);
-/// The address of a router, with no node behind it.
+/// The node number of the NAT router's address. No node runs there.
 const ROUTER: usize = 800;
-/// Number of packets that the system keeps for a process that does not read them.
+/// Capacity of the socket receive buffer of a paused process, in packets.
 const MISSED_PACKETS_MAX: usize = 1000;
-/// Largest number of turns at the same moment. More would be an endless loop.
+/// Maximum number of event loop iterations at one instant. Exceeding it indicates a livelock.
 const TURNS_AT_ONCE_MAX: usize = 100_000;
 /// The run time of a child process.
-const CHILD_TAKES: std::ops::Range<Duration> = Duration::from_millis(1)..Duration::from_millis(300);
-/// Child processes answer queries with this prefix.
+const CHILD_RUN_TIME: std::ops::Range<Duration> =
+    Duration::from_millis(1)..Duration::from_millis(300);
+/// Child processes respond to queries with this prefix.
 const HANDLED_QUERY: &str = "h";
-/// Share of packets to dead addresses for which the sender gets an error.
-const UNREACHABLE_TOLD: f64 = 0.3;
+/// Probability that a packet to a dead address triggers an error at the sender.
+const UNREACHABLE_ERROR_RATE: f64 = 0.3;
 
 /// An input for a node.
 #[derive(Debug)]
@@ -63,7 +64,7 @@ enum Delivery {
         payload: Vec<u8>,
     },
     Unreachable(SocketAddr),
-    /// Another node opens a stream, which has this ID there.
+    /// An inbound connection. `stream` is its ID at the connecting node.
     Open {
         from: usize,
         stream: StreamId,
@@ -73,14 +74,14 @@ enum Delivery {
     Ended(StreamId, Option<String>),
     Refused(StreamId),
     Resolved(u64, Result<Vec<IpAddr>, String>),
-    /// The disk has completed a change.
+    /// A disk write has completed.
     Written(Result<(), String>),
     /// An event of a child process.
     Child(u64, ChildEvent),
 }
 
 impl Delivery {
-    /// Whether it is for any process of the node, and not only for the one that ran when it was sent.
+    /// Whether the input is also delivered if the node has restarted since it was sent.
     const fn is_for_any(&self) -> bool {
         matches!(self, Self::Packet { .. } | Self::Open { .. })
     }
@@ -95,31 +96,32 @@ enum Item {
     Command(usize, u32, NetworkCommand),
 }
 
-/// A process.
+/// A simulated process.
 pub(crate) struct Node {
     pub(crate) hub: Glue<Serf>,
     owner: Owner,
     /// The number of the node's run.
     pub(crate) run: u32,
-    /// The events that its owner has got.
+    /// The events that the node has reported to its owner.
     pub(crate) told: Vec<NodeEvent>,
-    /// Whether the process is stopped: it gets no input, and its clock stands still.
+    /// Whether the process is suspended, so that it receives no input and its timers do not fire.
     pub(crate) paused: bool,
     missed: Vec<Delivery>,
-    /// Until then all its incoming and outgoing messages wait, while its clock continues.
+    /// All inbound and outbound messages are delayed until this time. Timers keep firing.
     held_until: Option<Instant>,
-    /// The time of its next turn.
+    /// The time of the next scheduled event loop iteration.
     planned: Option<Instant>,
-    /// The deadline that it had when it went to sleep, and the part that has it.
+    /// The earliest deadline when the process went to sleep, and the component that set it.
     wanted: Option<(Instant, &'static str)>,
     /// Clients whose connections must be closed.
     pub(crate) closed: Vec<SessionId>,
-    /// Whether it was stopped since its last turn, so that deadlines may have passed.
+    /// Whether the process was suspended since its last iteration, which excuses missed deadlines.
     stood: bool,
 }
 
 impl Node {
-    /// The part with the earliest deadline. Each part is asked directly, to check the code that combines them.
+    /// The earliest deadline and its component. Each component is polled directly, to cross-check the code that combines their
+    /// deadlines.
     fn wants_next(&self, now: Instant) -> Option<(Instant, &'static str)> {
         let (sessions, rpc) = (self.hub.sessions(), self.hub.rpc());
         let waits = sessions.has_ready().then_some(now);
@@ -158,14 +160,14 @@ pub(crate) struct World {
     pub(crate) network: Network,
     pub(crate) rng: StdRng,
     nodes: Vec<Option<Box<Node>>>,
-    /// Nodes from this number on are another cluster's. Nobody counts them among the others.
+    /// Nodes with this number or higher belong to a second cluster and do not count as running members.
     pub(crate) strangers_from: usize,
     /// The disks by node. They outlive the processes.
     pub(crate) disks: HashMap<usize, Disk>,
     runs: HashMap<usize, u32>,
-    /// Number of address changes of each node, and its last run before the latest one.
+    /// For each node, the number of address changes and the last run before the latest change.
     moves: HashMap<usize, (u8, u32)>,
-    /// Nodes at addresses that belonged to others.
+    /// Nodes that have taken over another node's address.
     placed: HashMap<usize, SocketAddr>,
     /// The address of a load balancer in front of some nodes.
     pub(crate) balancer: Option<(SocketAddr, Vec<usize>)>,
@@ -180,10 +182,10 @@ pub(crate) struct World {
     pub(crate) unanswerable: u64,
     pub(crate) packets: u64,
     pub(crate) bytes: u64,
-    /// A node that the test itself plays, with the packets for it and their senders.
+    /// A node that is played by the test itself. Packets sent to it are collected in `overheard` with their senders.
     pub(crate) outsider: Option<usize>,
     pub(crate) overheard: Vec<(usize, Vec<u8>)>,
-    /// All events of all nodes with their times, if they are collected here and not for each node.
+    /// If set, the events of all nodes are collected here with timestamps, instead of per node.
     pub(crate) journal: Option<Vec<Told>>,
 }
 
@@ -237,13 +239,13 @@ impl World {
         self.moves.get(&node).map_or(0, |(moves, _)| *moves)
     }
 
-    /// The present address of a node.
+    /// The current address of a node.
     pub(crate) fn address(&self, node: usize) -> SocketAddr {
         let placed = self.placed.get(&node).copied();
         placed.unwrap_or_else(|| Self::addr_after(node, self.moves(node)))
     }
 
-    /// The address from which others hear a node: behind masquerading, that of its router.
+    /// The source address that peers see for a node. Behind NAT, this is the router's address.
     fn seen_at(&self, node: usize) -> SocketAddr {
         if self.network.is_masked(node) {
             Self::addr(ROUTER)
@@ -252,7 +254,7 @@ impl World {
         }
     }
 
-    /// Gives a stopped node an address that another one has left, or will.
+    /// Gives a stopped node an address that another node has released or is about to release.
     pub(crate) fn place(&mut self, node: usize, addr: SocketAddr) {
         assert!(self.get(node).is_none(), "n{node} runs");
         self.placed.insert(node, addr);
@@ -363,7 +365,7 @@ impl World {
         self.end_streams(node);
     }
 
-    /// Stops a node's process until it is resumed.
+    /// Suspends a node's process until it is resumed.
     pub(crate) fn pause(&mut self, node: usize) {
         self.node(node).paused = true;
     }
@@ -379,7 +381,7 @@ impl World {
         self.plan_turn(node);
     }
 
-    /// Holds back all messages from and to a node until then.
+    /// Delays all messages from and to a node until `until`.
     pub(crate) fn hold(&mut self, node: usize, until: Instant) {
         self.node(node).held_until = Some(until);
     }
@@ -438,7 +440,8 @@ impl World {
         })
     }
 
-    /// Has an address without a node greet a new one with a state, and answers with another one when it asks a member then.
+    /// Simulates a peer at `from` that pushes `greeting` to a node, and responds with `answer` when the node then connects to a
+    /// member.
     pub(crate) fn tell_state(
         &mut self,
         node: usize,
@@ -482,12 +485,12 @@ impl World {
             .all(|node| self.status(node, other) == Some(status))
     }
 
-    /// Whether every running node sees exactly the running nodes as alive, with their present data.
+    /// Whether every running node sees exactly the running nodes as alive, with up-to-date member data.
     pub(crate) fn converged(&self) -> bool {
         self.disagreement().is_none()
     }
 
-    /// A node with a wrong view, and the member that it is wrong about.
+    /// Describes a node with a wrong view of a member, if any.
     pub(crate) fn disagreement(&self) -> Option<String> {
         let count = self.count();
         self.running().find_map(|node| {
@@ -531,7 +534,7 @@ impl World {
         while !holds(self) {
             assert!(
                 self.now - begin < limit,
-                "it never holds; of the members: {:?}",
+                "the condition was not met in time; membership: {:?}",
                 self.disagreement()
             );
             self.run(Duration::from_millis(50));
@@ -539,7 +542,7 @@ impl World {
         self.now - begin
     }
 
-    /// Handles the next event, if it happens until then. Returns the node.
+    /// Handles the next event if it is due by `by`. Returns the affected node.
     pub(crate) fn step(&mut self, by: Instant) -> Option<usize> {
         let at = self.agenda.next().filter(|at| *at <= by)?;
         self.now = self.now.max(at);
@@ -569,7 +572,7 @@ impl World {
         }
     }
 
-    /// Runs a turn of a node whose timers may be due, or that has work left.
+    /// Runs the event loop of a node that has due timers or pending work.
     fn turn(&mut self, node: usize) {
         let now = self.now;
         let Some(process) = self.get_mut(node) else {
@@ -600,7 +603,7 @@ impl World {
         self.plan_turn(node);
     }
 
-    /// Checks that a process that wakes up has not slept on work or past a deadline.
+    /// Checks that a waking process has not slept on pending work or past a deadline.
     fn assert_awake_in_time(&mut self, node: usize) {
         let now = self.now;
         let Some(process) = self.get_mut(node) else {
@@ -654,7 +657,7 @@ impl World {
             return;
         };
         if process.paused {
-            // The system stores some of the packets.
+            // The kernel buffers a limited number of packets.
             let packet = matches!(delivery, Delivery::Packet { .. });
             if !packet || process.missed.len() < MISSED_PACKETS_MAX {
                 process.missed.push(delivery);
@@ -698,11 +701,11 @@ impl World {
         self.settle(node);
     }
 
-    /// Carries out all commands of a node until there are none left.
+    /// Executes a node's commands until none are left.
     pub(crate) fn settle(&mut self, node: usize) {
         let now = self.now;
         while let Some(process) = self.nodes.get_mut(node).and_then(Option::as_deref_mut) {
-            // The simulated clients read their data by themselves.
+            // Simulated clients poll for their own output.
             while process.hub.connections_mut().poll_dirty().is_some() {}
             while let Some(id) = process.hub.connections_mut().poll_close() {
                 process.closed.push(id);
@@ -711,10 +714,10 @@ impl World {
             let file = process.hub.with_cluster(now, Serf::poll_file);
             let command = process.owner.react(now, &mut process.hub);
             let network = process.hub.poll_network();
-            self.note_told(node);
+            self.collect_node_events(node);
             let moved = command.is_some() || network.is_some() || file.is_some();
             if let Some(command) = command {
-                self.carry_out_command(node, command);
+                self.execute_program_command(node, command);
             }
             if let Some(command) = network {
                 match self.held(node) {
@@ -735,8 +738,8 @@ impl World {
         self.plan_turn(node);
     }
 
-    /// Stores a node's events, if the world collects them.
-    fn note_told(&mut self, node: usize) {
+    /// Moves a node's events to the journal if there is one, or else to the node's own list.
+    fn collect_node_events(&mut self, node: usize) {
         let now = self.now;
         let Some(process) = self.nodes.get_mut(node).and_then(Option::as_deref_mut) else {
             return;
@@ -752,7 +755,7 @@ impl World {
         }
     }
 
-    /// Makes a change on a node's disk. The result comes at once or, if the disk is slow, later.
+    /// Executes a file command. The result is reported immediately, or after a delay if the disk is slow.
     fn write_file(&mut self, node: usize, command: FileCommand) {
         let disk = self.disks.entry(node).or_default();
         let result = disk.carry_out(command);
@@ -766,15 +769,15 @@ impl World {
         }
     }
 
-    /// Carries out the program's other commands. A child process runs for a while. For a query with the prefix it
-    /// prints the query's name and its node's.
-    fn carry_out_command(&mut self, node: usize, command: Command) {
+    /// Executes a command of the agent's `Program`. A child process runs for a random time. For a query with the `HANDLED_QUERY`
+    /// prefix, it prints the query name and the node name.
+    fn execute_program_command(&mut self, node: usize, command: Command) {
         if let Command::StartChild(spec) = command {
             let variable = |(name, value): &(String, String)| {
                 (name == "SERF_QUERY_NAME").then(|| value.clone())
             };
             let query = spec.environment.iter().find_map(variable);
-            let takes = self.rng.random_range(CHILD_TAKES);
+            let takes = self.rng.random_range(CHILD_RUN_TIME);
             if let Some(query) = query.filter(|query| query.starts_with(HANDLED_QUERY)) {
                 let output = format!("{query} n{node}").into_bytes();
                 let print = Delivery::Child(spec.number, ChildEvent::Output(output));
@@ -797,7 +800,7 @@ impl World {
                 self.lookups += 1;
                 let alias = self.hosts.get(&*host);
                 let host = alias.map_or(host, |node| format!("host-{node}"));
-                // A node's host has the same name as the node. A name may have several addresses.
+                // Node N has the host name `host-N`. A name such as `host-0+1` resolves to several addresses.
                 let numbers = host.strip_prefix("host-").unwrap_or_default().split('-');
                 let address = |text: &str| Ok(self.address(text.parse()?).ip());
                 let result: Result<_, std::num::ParseIntError> = numbers.map(address).collect();
@@ -836,7 +839,7 @@ impl World {
             return;
         }
         if self.get(other).is_none() {
-            if self.rng.random::<f64>() < UNREACHABLE_TOLD {
+            if self.rng.random::<f64>() < UNREACHABLE_ERROR_RATE {
                 self.deliver(node, self.network.delay.1, Delivery::Unreachable(to));
             }
             return;
@@ -871,7 +874,7 @@ impl World {
         self.agenda.plan(at, item);
     }
 
-    /// The number of a node's present or last run.
+    /// The number of a node's current or last run.
     fn run_of(&self, node: usize) -> u32 {
         self.runs.get(&node).copied().unwrap_or_default()
     }

@@ -1,7 +1,6 @@
-//! Checks that a client's disconnect is not an error, however the system reports it. Windows reports most ends of a
-//! connection as a reset (`WSAECONNRESET` from `WSARecv`), and Serf's agent logs none of them either
-//! (`cmd/serf/command/agent/ipc.go`, `handleClient`). Every system reports a reset if a client closes with unread
-//! answers.
+//! Checks that a client disconnect is not logged as an error, however the OS reports it. Windows reports most disconnects as a
+//! reset (`WSAECONNRESET` from `WSARecv`), and the Serf agent does not log those either (`cmd/serf/command/agent/ipc.go`,
+//! `handleClient`). Every OS reports a reset if a client closes with unread responses.
 
 use std::cell::RefCell;
 use std::io::Write;
@@ -19,7 +18,7 @@ const STREAM: &[u8] = b"\x82\xa7Command\xa6stream\xa3Seq\x01\x81\xa4Type\xa1*";
 const MONITOR: &[u8] = b"\x82\xa7Command\xa7monitor\xa3Seq\x02\x81\xa8LogLevel\xa4WARN";
 
 thread_local! {
-    /// The log lines of this thread, so without those of other tests.
+    /// The log lines of this thread, which excludes those of other tests.
     static LINES: RefCell<Vec<(log::Level, String)>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -39,7 +38,7 @@ impl log::Log for Kept {
 }
 
 #[test]
-fn a_reset_connection_is_no_error_and_leaves_nothing() {
+fn connection_reset_logs_no_error_and_frees_state() {
     log::set_logger(&Kept).unwrap();
     log::set_max_level(log::LevelFilter::Debug);
     let (mut server, address) = listen();
@@ -53,7 +52,7 @@ fn a_reset_connection_is_no_error_and_leaves_nothing() {
         gauges(server).monitors == 1
     });
     assert_eq!((gauges(&server).clients, gauges(&server).streams), (1, 1));
-    // Unread data make the system reset the connection.
+    // Closing with unread data makes the OS reset the connection.
     client.peek(&mut [0]).unwrap();
     drop(client);
     turn_until(&mut server, "nothing is left of the client", |server| {
@@ -62,7 +61,7 @@ fn a_reset_connection_is_no_error_and_leaves_nothing() {
 
     let lines = LINES.take();
     let mut texts = lines.iter().map(|(_, line)| line);
-    // Wine asks for the reset itself, so that only an end of the stream remains for the program.
+    // Wine consumes the reset itself, so the application sees only an end of stream.
     assert!(
         texts.any(|line| line.contains("Connection closed")) || cfg!(windows),
         "the system reported no reset: {lines:?}"

@@ -1,7 +1,7 @@
-//! What sockets do alike on all systems, however these report it: data that arrive later, full buffers, ends and resets.
+//! Socket behavior that must be the same on every platform: delayed data, full buffers, closes and resets.
 //!
-//! This program needs only the library's surface, `log` and the standard library. So `tests/scripts/targets` can run it under Wine
-//! too.
+//! This test binary needs only the library's public API, `log` and the standard library, so that `tests/scripts/targets` can
+//! also run it under Wine.
 
 #![allow(
     clippy::expect_used,
@@ -25,7 +25,7 @@ use serfling::rpc::Config;
 
 use fleet::Fleet;
 
-/// Time limit for anything: far longer than it takes, as the machine may be busy with other things.
+/// Timeout for any wait. It is generous because the machine may be under load.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// `{"Command": "handshake", "Seq": 0} {"Version": 1}`

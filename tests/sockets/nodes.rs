@@ -1,4 +1,4 @@
-//! Nodes of a Serf cluster, by packets and streams.
+//! Serf nodes communicating over real UDP and TCP sockets.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use serfling::serf::{Serf, SerfConfig};
 
 use super::PATIENCE;
 
-/// More than a packet holds, so it goes through a stream.
+/// Too large for a packet, so the event is sent over TCP.
 const EVENT_BYTES: usize = 5000;
 
 fn start(name: &str, seeds: &[String]) -> Server<Serf> {
@@ -21,7 +21,7 @@ fn start(name: &str, seeds: &[String]) -> Server<Serf> {
     server
 }
 
-/// Drives the nodes until one of them has told what is awaited.
+/// Drives the nodes until one of them emits a matching event.
 fn await_event(nodes: &mut [&mut Server<Serf>], what: &str, wanted: impl Fn(&NodeEvent) -> bool) {
     let began = Instant::now();
     loop {
@@ -39,7 +39,7 @@ fn await_event(nodes: &mut [&mut Server<Serf>], what: &str, wanted: impl Fn(&Nod
 
 #[test]
 fn nodes_join_talk_and_leave() {
-    // Nobody listens there.
+    // Nothing listens on this port.
     let shut = "127.0.0.1:1";
     let mut first = start("first", &[]);
     let address = first.node().cluster().local().socket_addr().to_string();

@@ -1,4 +1,4 @@
-//! Clients and a server: what is asked is answered, also if it arrives in parts or is taken late.
+//! Every request gets a response, even if the request arrives in fragments or the client reads late.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -13,7 +13,7 @@ use serfling::node::{Exit, Handle};
 use super::fleet::Fleet;
 use super::{HANDSHAKE, PATIENCE, listen, turn_until};
 
-/// The answer to the handshake: `{"Seq": 0, "Error": ""}`.
+/// The handshake response: `{"Seq": 0, "Error": ""}`.
 const GREETED: &[u8] = b"\x82\xa5Error\xa0\xa3Seq\x00";
 
 /// A server on its own thread.
@@ -59,7 +59,7 @@ fn a_request_may_arrive_in_parts_before_the_end_of_input() {
     thread.join().unwrap();
 }
 
-/// The answers are more than the sockets' buffers hold, so the server has to wait until there is room.
+/// The responses exceed the socket buffers, so the server must wait for the socket to become writable.
 #[test]
 fn a_client_that_reads_late_gets_every_answer() {
     const MEMBERS: usize = 2000;
@@ -92,7 +92,7 @@ fn a_client_that_reads_late_gets_every_answer() {
 }
 
 #[test]
-fn a_client_knows_silence_from_an_end() {
+fn client_distinguishes_timeout_from_close() {
     let (address, server, thread) = serve();
     let mut client = connect(&address);
     let events = client.stream("user").unwrap();

@@ -7,7 +7,7 @@ use crate::common::agent::Kind;
 use crate::common::fifo::Fifo;
 use crate::common::wire::Wire;
 
-/// A node starts and finds the other of two by multicast DNS.
+/// A node starts and discovers its only peer by mDNS.
 pub(super) struct Discovery {
     kind: Kind,
 }

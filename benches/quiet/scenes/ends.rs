@@ -1,4 +1,4 @@
-//! The ends of nodes.
+//! Scenarios in which a node exits.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use serfling::client::Client;
 use super::{Scene, cluster, connect, wait_exit};
 use crate::common::agent::{Agent, Kind, free_port};
 
-/// A node gives up joining another that does not exist.
+/// A node runs out of attempts to join a nonexistent seed.
 pub(super) struct GivesUp {
     kind: Kind,
 }
@@ -62,7 +62,7 @@ impl Scene for Leave {
     }
 }
 
-/// One of two nodes ends by a signal. It leaves the cluster if that is `INT`.
+/// One of two nodes is stopped by a signal. On `INT`, it leaves the cluster first.
 pub(super) struct Signalled {
     kind: Kind,
     signal: Signal,

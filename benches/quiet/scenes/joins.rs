@@ -8,11 +8,11 @@ use serfling::client::Client;
 use super::{Listener, Scene, connect, try_connect};
 use crate::common::agent::{Agent, Kind, free_port};
 
-/// A seed starts this long after an attempt to join it, halfway to the next attempt. So its own join and that of the
-/// other node are never reported together.
+/// The seed starts this long after a failed join attempt, well before the next attempt. Its own join and its peer's join are
+/// therefore never coalesced.
 const SEED_STARTS_AFTER: Duration = Duration::from_millis(300);
 
-/// A node tries to join another that starts late.
+/// A node retries joining a seed that starts late.
 pub(super) struct LateSeed {
     kind: Kind,
     seed_port: u16,
@@ -38,7 +38,7 @@ impl Scene for LateSeed {
     }
 
     fn measure(&mut self) -> Vec<Duration> {
-        // This sets the time of the next attempt, as the current one fails now.
+        // Fail the current attempt now, which fixes the time of the next attempt.
         let place = TcpListener::bind(("127.0.0.1", self.seed_port)).unwrap();
         let tried = place.accept().unwrap();
         drop((tried, place));
@@ -52,7 +52,7 @@ impl Scene for LateSeed {
                 None => std::thread::sleep(Duration::from_millis(1)),
             }
         };
-        // Member events are collected for a second, so this subscription is early enough.
+        // Member events are coalesced for a second, so this subscription is early enough.
         let end = Listener::new(client, "member-join").wait_join("late");
         self.waiting = None;
         vec![end - begin]

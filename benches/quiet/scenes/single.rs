@@ -1,4 +1,4 @@
-//! Tasks of a single node.
+//! Scenarios with a single node.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ fn key(number: u8) -> String {
     STANDARD.encode([number; 16])
 }
 
-/// An event handler that reports its end through a pipe.
+/// An event handler that reports its completion through a pipe.
 pub(super) struct EventHandler {
     client: Client,
     fifo: Fifo,

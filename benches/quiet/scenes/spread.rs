@@ -1,4 +1,4 @@
-//! News that spreads through a cluster.
+//! Scenarios in which a message spreads through a cluster.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use serfling::model::QueryRequest;
 use super::{Listener, PATIENCE, Scene, cluster, connect};
 use crate::common::agent::{Agent, Kind};
 
-/// A query that an event handler on every node answers.
+/// A query to which an event handler on every node responds.
 pub(super) struct Query {
     client: Client,
     agents: Vec<Agent>,
@@ -26,7 +26,7 @@ impl Query {
         }
     }
 
-    /// The next reply. After the deadline Serf may report some without a sender.
+    /// The next reply. After the deadline, Serf may report replies with an empty sender.
     fn next(&mut self) -> QueryReply {
         let asked = self.asked.as_ref().expect("a query");
         let reply = self.client.next(asked, Some(PATIENCE)).unwrap();
@@ -49,7 +49,7 @@ impl Scene for Query {
                     took.push(begin.elapsed());
                     assert_eq!(payload, b"hi\n");
                 }
-                // The query ended before all nodes answered. This counts as a very long time.
+                // The query ended before all nodes responded. Missing responses count as a timeout.
                 QueryReply::Done => {
                     self.asked = None;
                     took.resize(self.agents.len(), PATIENCE);
@@ -116,7 +116,7 @@ impl Reload {
         let join = format!("-join=127.0.0.1:{}", other[0].gossip_port);
         let agent = Agent::start_with(kind, &["-node=n2", &join], Some(&configuration(0)));
         let mut listener = Listener::new(connect(&other[0]), "member-join,member-update");
-        // Member events are collected for a second, so a late subscription misses none.
+        // Member events are coalesced for a second, so a late subscription misses none.
         listener.wait_join("n2");
         Self {
             agent,

@@ -220,7 +220,7 @@ fn read_file(path: &Path, pipes: Pipes, report: &mut Report) -> Settings {
 /// Reads a pipe until its writer closes it.
 fn read_pipe(path: &Path) -> io::Result<Vec<u8>> {
     // A blocking open would wait for a new writer if the original one has already exited.
-    let file = regular_file::without_waiting(OpenOptions::new().read(true)).open(path)?;
+    let file = regular_file::nonblocking_options(OpenOptions::new().read(true)).open(path)?;
     poll(&mut [PollFd::new(&file, PollFlags::IN)], None)?;
     fcntl_setfl(&file, OFlags::empty())?;
     regular_file::read_all(file)
@@ -358,7 +358,7 @@ fn texts(key: &Key, kind: ValueKind, label: &str, value: &Json) -> Result<Vec<St
         #[expect(
             clippy::cast_possible_truncation,
             clippy::cast_sign_loss,
-            reason = "numbers that are too large become the largest, and those below zero 0"
+            reason = "the cast saturates, which is intended"
         )]
         (ValueKind::Number, Json::Number(number)) => {
             return Ok(vec![

@@ -1,15 +1,15 @@
-//! Finds the default memory budget: the cgroup's limit, or a share of the machine's memory.
+//! Determines the default memory budget: the cgroup's limit or a fraction of system memory, whichever is less.
 
 use std::fs;
 use std::path::Path;
 
 use crate::model::MemoryBudget;
 
-/// The agent takes at most this fraction of the machine's memory, which it shares with everything else.
+/// The default budget is at most system memory divided by this value, because the host runs other services too.
 #[cfg(target_os = "linux")]
 const MACHINE_DIVISOR: u64 = 4;
 
-/// The budget of an agent that has none configured.
+/// The budget to use if none is configured.
 pub(super) fn default_budget() -> MemoryBudget {
     let bytes = cgroup_limit().into_iter().chain(machine_share()).min();
     // The amount can exceed the address space of a 32-bit process.
@@ -20,7 +20,10 @@ pub(super) fn default_budget() -> MemoryBudget {
 #[cfg(target_os = "linux")]
 fn machine_share() -> Option<u64> {
     let system = rustix::system::sysinfo();
-    #[allow(clippy::useless_conversion, reason = "it has 32 bits on some targets")]
+    #[allow(
+        clippy::useless_conversion,
+        reason = "the field is 32 bits wide on some targets"
+    )]
     let bytes = u64::from(system.totalram).checked_mul(system.mem_unit.into())?;
     Some(bytes / MACHINE_DIVISOR)
 }

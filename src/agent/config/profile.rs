@@ -23,7 +23,7 @@ pub enum Profile {
     Fast,
 }
 
-/// A name that no profile has.
+/// An unknown profile name.
 #[derive(Debug, thiserror::Error)]
 #[error("must be one of lan, wan, local, metered, fast, got {0:?}")]
 pub struct UnknownProfile(String);

@@ -435,10 +435,10 @@ impl Settings {
 
     /// Whether any value contains `path` other than as the prefix of a longer name.
     pub(super) fn mentions(&self, path: &str) -> bool {
-        let goes_on = |char: char| char.is_alphanumeric() || "._-+~".contains(char);
+        let survives_deadline = |char: char| char.is_alphanumeric() || "._-+~".contains(char);
         self.0.values().flatten().any(|value| {
             let mut rests = value.as_str().split(path).skip(1);
-            rests.any(|rest| !rest.starts_with(goes_on))
+            rests.any(|rest| !rest.starts_with(survives_deadline))
         })
     }
 

@@ -23,7 +23,7 @@ fn files(contents: &[&str]) -> (TempDir, Vec<PathBuf>) {
     let paths = contents.iter().enumerate().map(|(i, content)| {
         let path = directory.path().join(format!("{i}.json"));
         fs::write(&path, content).unwrap();
-        // There are keys in some.
+        // Some of the files contain secrets.
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
         path
     });
@@ -35,7 +35,7 @@ fn load(contents: &[&str]) -> Result<(Config, Vec<String>), StartError> {
     load_with(contents, Settings::default())
 }
 
-/// What a file with this text sets.
+/// Parses the settings in a JSON document.
 fn settings(json: &str) -> Settings {
     let mut report = Report::default();
     let settings = Settings::from_json(Path::new("x"), json.as_bytes(), &mut report);
@@ -71,7 +71,7 @@ fn tag_list(tags: &Tags) -> Vec<(&str, &str)> {
 }
 
 #[test]
-fn nothing_set_gives_the_defaults() {
+fn empty_config_uses_defaults() {
     let config = config("{}");
     assert_eq!(config.node_name, host_name());
     assert!(!config.node_name.is_empty());
@@ -99,7 +99,7 @@ fn nothing_set_gives_the_defaults() {
 }
 
 #[test]
-fn the_configuration_in_force_is_a_valid_file() {
+fn effective_config_round_trips_as_file() {
     let text = r#"{"node_name": "n1", "tags": {"a": "b"}, "rpc_auth": "secret", "encrypt_key": "AAECAwQFBgcICQoLDA0ODw==",
         "event_handlers": ["user:deploy,query=echo"], "retry_interval": "90s", "metrics_addr": "::1",
         "gossip_label": "blue"}"#;
@@ -118,7 +118,7 @@ fn the_configuration_in_force_is_a_valid_file() {
 }
 
 #[test]
-fn no_key_is_shown() {
+fn debug_output_omits_secrets() {
     let config = config(r#"{"rpc_auth": "opensesame", "encrypt_key": "AAECAwQFBgcICQoLDA0ODw=="}"#);
     let rpc = rpc::Config {
         auth_key: Some(config.rpc_auth.clone()),
@@ -133,7 +133,7 @@ fn no_key_is_shown() {
 }
 
 #[test]
-fn every_key_of_a_file_arrives() {
+fn every_option_in_a_file_is_applied() {
     let given = r#"{
             "node_name": "n1", "disable_coordinates": true, "tags": {"role": "web", "dc": "east"},
             "bind": "[::1]:1000", "advertise": "10.0.0.1", "encrypt_key": "AAECAwQFBgcICQoLDA0ODw==",
@@ -157,7 +157,7 @@ fn every_key_of_a_file_arrives() {
             "rejoin_after_leave": true, "enable_compression": false, "statsite_addr": "127.0.0.1:8123",
             "statsd_addr": "127.0.0.1:8125", "broadcast_timeout": "10s", "validate_node_names": true
         }"#;
-    // It warns, as not all gossip is encrypted.
+    // This configuration causes a warning, because some gossip is unencrypted.
     let ((config, _), default) = (load(&[given]).unwrap(), config("{}"));
     let given: serde_json::Map<_, _> = serde_json::from_str(given).unwrap();
     let (shown, default) = (config.settings.in_force(), default.settings.in_force());
@@ -191,7 +191,7 @@ fn every_key_of_a_file_arrives() {
 }
 
 #[test]
-fn keys_match_in_any_case_but_tags_keep_theirs() {
+fn option_names_ignore_case_but_tag_names_do_not() {
     let config = config(r#"{"TAGS": {"a": "1", "A": "2"}, "Node_Name": "x", "MDNS": {}}"#);
     assert_eq!(config.node_name, "x");
     assert_eq!(tag_list(&config.tags), [("A", "2"), ("a", "1")]);
@@ -210,7 +210,7 @@ fn null_means_not_set() {
 }
 
 #[test]
-fn a_fraction_is_cut_off_and_what_is_too_large_is_the_largest() {
+fn numbers_are_truncated_and_saturated() {
     let (config, _) = load(&[
         r#"{"protocol": 4.9, "retry_max_attempts": 1e30, "query_size_limit": 1000.9, "user_event_size_limit": 0.9,
             "query_response_size_limit": -5.5, "broadcast_timeout": "-1h"}"#,
@@ -224,7 +224,7 @@ fn a_fraction_is_cut_off_and_what_is_too_large_is_the_largest() {
     assert_eq!(config.broadcast_timeout, Duration::from_secs(1));
 }
 
-/// For the same files and flags Serf's agent shows the same in `serf info`.
+/// The Serf agent shows the same result in `serf info` for these files and flags.
 #[test]
 fn later_files_and_then_the_command_line_win() {
     let command_line =
@@ -359,7 +359,7 @@ fn encryption_keys_of_all_sizes_are_read() {
 }
 
 #[test]
-fn defaults_of_the_table_are_values() {
+fn option_table_defaults_are_valid() {
     let given = Settings::defaults().differing(&Settings::default());
     let mut stated = Vec::new();
     for key in KEY_GROUPS.iter().flat_map(|group| group.keys) {
@@ -398,7 +398,7 @@ fn an_agent_and_an_embedded_server_have_the_same_bounds() {
 }
 
 #[test]
-fn only_the_tags_that_the_configuration_changed_are_changed() {
+fn reload_changes_only_reconfigured_tags() {
     let from = config(r#"{"tags": {"role": "web", "old": "1", "mine": "a"}}"#);
     let to = config(r#"{"tags": {"role": "db", "new": "2"}}"#);
     let tags = |pairs: &[(&str, &str)]| pairs.iter().copied().collect::<Tags>();
@@ -412,7 +412,7 @@ fn only_the_tags_that_the_configuration_changed_are_changed() {
 }
 
 #[test]
-fn names_of_nodes() {
+fn node_names_are_validated() {
     for name in ["a", "A-1.example", &"x".repeat(128)] {
         assert!(is_valid_node_name(name), "{name}");
     }
@@ -444,7 +444,7 @@ proptest! {
     }
 
     #[test]
-    fn no_file_makes_it_panic(json in r#"[\[{]("(tags|bind|mdns|retry_interval|protocol)": ?[\[{"]?-?[0-9.a"]{0,4}[\]}],?){0,3}[\]}]?"#) {
+    fn arbitrary_config_file_never_panics(json in r#"[\[{]("(tags|bind|mdns|retry_interval|protocol)": ?[\[{"]?-?[0-9.a"]{0,4}[\]}],?){0,3}[\]}]?"#) {
         let _ = load(&[&json]);
     }
 }

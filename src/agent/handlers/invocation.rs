@@ -1,6 +1,6 @@
-//! Configured event handlers, and the environment and the standard input that they get for an event.
+//! Event handler definitions, and the environment and standard input that a handler receives.
 //!
-//! Source: hashicorp/serf, `cmd/serf/command/agent/invoke.go`. Unlike there, tags are in the order of their keys.
+//! Source: hashicorp/serf, `cmd/serf/command/agent/invoke.go`. Unlike in Serf, tags are sorted by name.
 
 use std::fmt::Write as _;
 use std::str::FromStr;
@@ -10,7 +10,7 @@ use crate::model::{Event, EventFilter, InvalidFilter, Member, MemberEvent};
 use crate::reactor::ChildSpec;
 use crate::util::lossless;
 
-/// A command that runs for events, configured as `filter=command`, or as a command for every event.
+/// An event handler, configured as `filter=command`, or as a bare command that runs for every event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EventScript {
     /// The command runs for an event that matches any of these.
@@ -60,7 +60,7 @@ pub(super) const fn kind(event: &Event) -> &'static str {
     }
 }
 
-/// What a command gets for this event: environment and standard input. `local` is this node as it is now.
+/// Builds the environment and standard input for a handler of `event`. `local` is the current state of the local node.
 pub(in crate::agent) fn child(event: &Event, local: &Member) -> ChildSpec {
     let input = match event {
         Event::Member(event) => members(event),
@@ -68,8 +68,8 @@ pub(in crate::agent) fn child(event: &Event, local: &Member) -> ChildSpec {
         Event::Query(event) => line(&event.payload),
     };
     let mut environment = Vec::new();
-    // A variable can't contain NUL, but a name or tag from another node can. Remove it, so that the command runs
-    // all the same.
+    // An environment variable cannot contain NUL, but a name or tag from another node can. Strip NULs so that the command still
+    // runs.
     let mut set =
         |key: &str, value: &str| environment.push((key.to_owned(), value.replace('\0', "")));
     set("SERF_EVENT", kind(event));
@@ -99,7 +99,7 @@ pub(in crate::agent) fn child(event: &Event, local: &Member) -> ChildSpec {
     }
 }
 
-/// The name of the variable for a tag.
+/// The name of the environment variable for a tag.
 fn variable(tag: &str) -> String {
     let upper = tag.to_uppercase();
     let allowed = |char: char| char.is_ascii_uppercase() || char.is_ascii_digit() || char == '_';
@@ -109,7 +109,7 @@ fn variable(tag: &str) -> String {
     "SERF_TAG_".chars().chain(clean).collect()
 }
 
-/// The payload with a newline at its end.
+/// Terminates a non-empty payload with a newline.
 fn line(payload: &[u8]) -> Vec<u8> {
     let mut line = payload.to_vec();
     if !line.is_empty() && !line.ends_with(b"\n") {
@@ -125,12 +125,12 @@ pub(crate) fn tags(member: &Member) -> String {
     tags.join(",")
 }
 
-/// One line for each member: name, address, role, tags.
+/// Formats one tab-separated line per member: name, address, role and tags.
 fn members(event: &MemberEvent) -> Vec<u8> {
     let clean = |text: &str| text.replace('\t', "\\t").replace('\n', "\\n");
     let mut lines = String::new();
     for member in &event.members {
-        // Writing to a string can't fail.
+        // Writing to a `String` cannot fail.
         let _ = writeln!(
             lines,
             "{}\t{}\t{}\t{}",
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn tags_are_variables_without_what_a_variable_can_t_hold() {
+    fn tag_variables_are_sanitized() {
         let event = Event::User(UserEvent {
             ltime: 7,
             name: "deploy".into(),
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_lines_whatever_their_names() {
+    fn member_lines_escape_tabs_and_newlines() {
         let tags = [("x", "1\n2"), ("role", "db")];
         let odd = Member::alive("a\tb\n", [10, 0, 0, 2].into(), 7946)
             .with_tags(tags.into_iter().collect());

@@ -7,7 +7,7 @@ fn scripts(texts: &[&str]) -> Vec<EventScript> {
     texts.iter().map(|text| text.parse().unwrap()).collect()
 }
 
-/// Handlers, and the time.
+/// A handler scheduler with a simulated clock.
 struct Scene {
     now: Instant,
     handlers: Handlers,
@@ -37,7 +37,7 @@ impl Scene {
         self.handlers.handle_event(self.now, event);
     }
 
-    /// Asks a query that must be answered within ten seconds.
+    /// Delivers a query with a deadline in ten seconds.
     fn query(&mut self) {
         self.named_query("load");
     }
@@ -67,7 +67,7 @@ impl Scene {
         launches.collect()
     }
 
-    /// The answers since the last call.
+    /// The query responses since the last call.
     fn answers(&mut self) -> Vec<String> {
         let answers = self
             .commands()
@@ -101,7 +101,7 @@ impl Scene {
         self.handlers.handle_child(self.now, job, event);
     }
 
-    /// The command's process ends, and others still have its output open.
+    /// The command's process exits while background jobs keep its output open.
     fn exit(&mut self, job: u64) {
         self.handlers.handle_exit(self.now, job, Ok(()));
     }
@@ -120,7 +120,7 @@ impl Scene {
 const QUERY: QueryId = QueryId { ltime: 3, id: 4 };
 
 #[test]
-fn events_and_their_handlers_run_one_after_the_other() {
+fn handlers_run_sequentially_in_event_order() {
     let mut scene = Scene::new(&["user=all", "user:b=some", "user=last"]);
     for name in ["a", "b"] {
         scene.user(name);
@@ -225,7 +225,7 @@ fn queries_with_one_name_run_sequentially_and_others_up_to_a_limit() {
 }
 
 #[test]
-fn jobs_in_the_background_hold_the_queue_up_for_a_moment_only() {
+fn background_jobs_delay_queue_only_briefly() {
     let mut scene = Scene::new(&["user=server"]);
     for name in ["a", "b", "c"] {
         scene.user(name);
@@ -238,7 +238,7 @@ fn jobs_in_the_background_hold_the_queue_up_for_a_moment_only() {
     scene.exit(1);
     scene.wait(BACKGROUND_WAIT / 2);
     assert_eq!(scene.started(), ["server c"]);
-    // What ends in time is waited for.
+    // Background jobs that finish in time are awaited.
     scene.end(2);
     scene.wait(BACKGROUND_WAIT);
     for job in [0, 1] {
@@ -250,7 +250,7 @@ fn jobs_in_the_background_hold_the_queue_up_for_a_moment_only() {
 }
 
 #[test]
-fn a_query_is_answered_with_the_end_of_what_was_printed_if_all_went_well() {
+fn successful_handler_responds_with_output_tail() {
     let mut scene = Scene::new(&["query=answer"]);
     let long = ["x".repeat(5000), "y".repeat(5000)];
     for (job, (printed, result, answer)) in [
@@ -268,7 +268,7 @@ fn a_query_is_answered_with_the_end_of_what_was_printed_if_all_went_well() {
     {
         scene.query();
         assert_eq!(scene.started(), ["answer"]);
-        // The end of the process may be known before its output.
+        // The exit may be reported before the last output.
         scene.print(job as u64, printed[0]);
         scene.handlers.handle_exit(scene.now, job as u64, result);
         scene.print(job as u64, printed[1]);
@@ -280,7 +280,7 @@ fn a_query_is_answered_with_the_end_of_what_was_printed_if_all_went_well() {
 }
 
 #[test]
-fn the_first_handler_that_prints_answers_before_the_deadline() {
+fn first_handler_with_output_responds_before_deadline() {
     let mut scene = Scene::new(&["query=silent", "query=slow", "query=quick"]);
     scene.query();
     scene.exit(0);
@@ -327,7 +327,7 @@ fn a_slow_handler_is_terminated_and_then_killed() {
 }
 
 #[test]
-fn the_oldest_events_make_room_and_are_counted() {
+fn full_handler_queue_drops_and_counts_oldest_events() {
     let mut scene = Scene::new(&["user=hung"]);
     for number in 0..QUEUE_MAX + 3 {
         scene.user(&number.to_string());
@@ -352,14 +352,14 @@ fn the_oldest_events_make_room_and_are_counted() {
 }
 
 #[test]
-fn after_a_reload_the_new_handlers_get_what_waits() {
+fn reloaded_handlers_receive_queued_events() {
     let mut scene = Scene::new(&["user=old", "user=second"]);
     scene.user("a");
     scene.user("b");
     scene.handlers.set_scripts(&scripts(&["user=new"]));
     assert_eq!(scene.started(), ["old a"]);
     scene.end(0);
-    // An event keeps the handlers with which it began.
+    // An event whose handlers have started keeps the old handlers.
     assert_eq!(scene.started(), ["second a"]);
     scene.end(1);
     assert_eq!(scene.started(), ["new b"]);
@@ -370,7 +370,7 @@ fn after_a_reload_the_new_handlers_get_what_waits() {
 }
 
 #[test]
-fn events_that_wait_count_with_all_that_they_hold() {
+fn queued_event_size_includes_names_and_tags() {
     let member = |name: &str, tags: &[(&str, &str)]| {
         let member = Member::alive(name, [127, 0, 0, 1].into(), 7946);
         let member = member.with_tags(tags.iter().copied().collect());

@@ -1,14 +1,13 @@
-//! One of the process's standard streams, which never makes its writer wait for a reader or a disk.
+//! A non-blocking writer for standard output or standard error, so that a slow reader or disk cannot stall the agent.
 //!
-//! A line that a pipe or a socket takes at once is written at once. Any other, and all that follow, are left to a thread, which
-//! begins when it is first needed: most agents never have it. A regular file is always left to the thread, as its disk may hang
-//! and the system can't tell. To wake the thread takes longer than to make the line, and hundreds of agents on one machine have
-//! a line for each event. So lines [that can wait](Stream::push_later) are written together, [`DELAY`] after the first.
+//! Lines are written directly if a pipe or socket accepts them without blocking. Otherwise, those lines and all that follow go
+//! to a writer thread, which is spawned on demand; most agents never need it. Regular files always use the thread, because a
+//! disk can hang without any indication. Waking the thread costs more than formatting a line, and hundreds of agents on one host
+//! may each log every event, so [non-urgent lines](Stream::push_later) are batched for [`DELAY`].
 //!
-//! Lines wait in a bounded buffer. Without a reader, up to [`WAITING_BYTES_MAX`] wait; further lines are dropped and
-//! counted, and so are those for which a disk has no room. A line gives their number once there is room again. No line is
-//! written in part. Whether writing blocks is a property that the stream shares with the process's parent, so it stays as
-//! it is.
+//! The buffer holds up to [`WAITING_BYTES_MAX`]. Lines that overflow the buffer or meet a full disk are dropped and counted, and
+//! a notice reports the count once writing resumes. Partial lines are never left behind. The stream's blocking mode is left
+//! unchanged, because it is shared with the parent process.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, IsTerminal, Seek, SeekFrom, Write};
@@ -24,61 +23,61 @@ use rustix::net::{SendFlags, send};
 use crate::node::files::regular_file;
 use crate::util::log_ring::lock;
 
-/// Size of the lines that may wait for the reader, in bytes.
+/// Capacity of the line buffer, in bytes.
 const WAITING_BYTES_MAX: usize = 256 * 1024;
-/// Longest lines that are written at once, in bytes. A pipe takes them whole or not at all (`PIPE_BUF`).
+/// Maximum size of a direct write, in bytes. Pipe writes up to this size are atomic (`PIPE_BUF`).
 const DIRECT_BYTES_MAX: usize = 4096;
-/// How long lines may wait for others before the thread is woken, and the size in bytes that ends this.
+/// How long lines are batched before the thread is woken, and the batch size in bytes that wakes it early.
 const DELAY: Duration = Duration::from_millis(100);
 const DELAYED_BYTES_MAX: usize = 16 * 1024;
-/// The thread's stack. Reading the time zone takes up to 264 KiB of it, and who needs the time first reads it, again every few minutes.
-/// What is never used costs no memory.
+/// Stack size of the writer thread. Loading the time zone takes up to 264 KiB, on whichever thread needs the time first, and
+/// recurs every few minutes. Untouched stack pages cost no memory.
 pub(super) const STACK_BYTES: usize = 1024 * 1024;
 
 /// A standard stream.
 pub(super) struct Stream(Arc<Shared>);
 
-/// Makes the line that gives the number of lost ones.
+/// Formats the notice about dropped lines.
 type Notice = dyn Fn(u64) -> String + Send + Sync;
 
 struct Shared {
     file: File,
     direct: Direct,
     notice: Box<Notice>,
-    waiting: Mutex<Waiting>,
-    /// There are lines for the thread, or it has written all.
+    waiting: Mutex<LineBuffer>,
+    /// Signaled when lines are queued, and when the thread has finished a write.
     changed: Condvar,
 }
 
-/// How lines are written without ever waiting.
+/// How to write to the stream without blocking.
 #[derive(Debug)]
 enum Direct {
-    /// The same pipe or device, opened once more, since not to wait is a property of each opening.
+    /// The same pipe or device, reopened because `O_NONBLOCK` belongs to the open file description.
     File(File),
     Socket,
-    /// They can't be.
+    /// Non-blocking writes are not possible.
     Never,
 }
 
 #[derive(Default)]
-struct Waiting {
-    /// Whole lines with their newlines.
+struct LineBuffer {
+    /// Complete, newline-terminated lines.
     lines: Vec<u8>,
     /// Size of the lines that are being written, in bytes.
     writing: usize,
-    /// Lines lost before those that wait, and after them, since the last notice.
+    /// Unreported drops: `missing` counts lines lost before the buffered lines, and `overflowed` counts lines lost after them.
     missing: u64,
     overflowed: u64,
     dropped: u64,
     has_thread: bool,
-    /// When to wake the thread, if it was not woken for these lines.
+    /// When to wake the thread for the current batch.
     due: Option<Instant>,
-    /// There will be no more lines.
+    /// Whether the stream has been dropped.
     is_over: bool,
 }
 
 impl Stream {
-    /// Starts to write to this stream. `notice` makes the line that gives the number of lost ones.
+    /// Wraps a stream. `notice` formats the line that reports dropped lines.
     pub(super) fn open(
         stream: impl AsFd,
         notice: impl Fn(u64) -> String + Send + Sync + 'static,
@@ -93,14 +92,14 @@ impl Stream {
         })))
     }
 
-    /// Writes lines, with their newlines, or leaves them to the thread, or drops them.
+    /// Writes newline-terminated lines directly, queues them for the thread, or drops them if the buffer is full.
     pub(super) fn push(&self, lines: &str) {
         if let Some(waiting) = self.write_or_keep(lines) {
             self.wake(waiting);
         }
     }
 
-    /// Does the same, but the thread need not be woken for them before [`poll_timeout`](Self::poll_timeout).
+    /// Like `push`, but may delay waking the thread until [`poll_timeout`](Self::poll_timeout).
     pub(super) fn push_later(&self, lines: &str) {
         let Some(mut waiting) = self.write_or_keep(lines) else {
             return;
@@ -117,7 +116,7 @@ impl Stream {
         lock(&self.0.waiting).due
     }
 
-    /// Has the thread write what has waited long enough.
+    /// Wakes the thread if the current batch is due.
     pub(super) fn handle_timeout(&self, now: Instant) {
         let waiting = lock(&self.0.waiting);
         if waiting.due.is_some_and(|due| due <= now) {
@@ -125,8 +124,8 @@ impl Stream {
         }
     }
 
-    /// Writes lines or drops them, and returns `None`, or adds them to those for the thread.
-    fn write_or_keep(&self, lines: &str) -> Option<MutexGuard<'_, Waiting>> {
+    /// Writes, drops or queues lines. Returns the lock guard only if lines were queued.
+    fn write_or_keep(&self, lines: &str) -> Option<MutexGuard<'_, LineBuffer>> {
         let mut lines = lines.as_bytes();
         let mut waiting = lock(&self.0.waiting);
         if waiting.bytes() == 0 && waiting.missing + waiting.overflowed == 0 {
@@ -144,8 +143,8 @@ impl Stream {
         Some(waiting)
     }
 
-    /// Wakes the thread, or begins it. Without one, the lines are lost.
-    fn wake(&self, mut waiting: MutexGuard<'_, Waiting>) {
+    /// Wakes the thread, spawning it if necessary. If spawning fails, the lines are dropped.
+    fn wake(&self, mut waiting: MutexGuard<'_, LineBuffer>) {
         waiting.due = None;
         if !waiting.has_thread && !waiting.lines.is_empty() {
             waiting.has_thread = self.begin_thread().is_ok();
@@ -154,7 +153,7 @@ impl Stream {
                 waiting.lose(count(&lines));
             }
         }
-        // The thread needs the lock at once.
+        // Unlock first, because the thread needs the lock as soon as it wakes.
         drop(waiting);
         self.0.changed.notify_all();
     }
@@ -176,7 +175,7 @@ impl Stream {
     pub(super) fn drain(&self, deadline: Instant) {
         self.wake(lock(&self.0.waiting));
         let left = deadline.saturating_duration_since(Instant::now());
-        let is_busy = |waiting: &mut Waiting| waiting.bytes() > 0;
+        let is_busy = |waiting: &mut LineBuffer| waiting.bytes() > 0;
         let waiting = lock(&self.0.waiting);
         drop(self.0.changed.wait_timeout_while(waiting, left, is_busy));
     }
@@ -190,13 +189,13 @@ impl Drop for Stream {
     }
 }
 
-impl Waiting {
-    /// Size of all lines that are not written yet.
+impl LineBuffer {
+    /// Size of all unwritten lines, in bytes.
     fn bytes(&self) -> usize {
         self.writing + self.lines.len()
     }
 
-    /// Counts lines that are lost after those that wait.
+    /// Counts lines that are dropped after the buffered lines.
     fn lose(&mut self, lines: u64) {
         self.overflowed += lines;
         self.dropped += lines;
@@ -217,17 +216,17 @@ impl Direct {
         if kind.is_socket() {
             return Self::Socket;
         }
-        // A terminal may have no room for a whole line.
+        // A terminal may accept only part of a line.
         let is_stream = kind.is_fifo() || kind.is_char_device() && !file.is_terminal();
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-        let options = regular_file::without_waiting(File::options().write(true));
-        // Another user's pipe can't be opened again.
+        let options = regular_file::nonblocking_options(File::options().write(true));
+        // Reopening fails for another user's pipe.
         let again = is_stream.then(|| options.open(path).ok()).flatten();
         again.map_or(Self::Never, Self::File)
     }
 
-    /// Writes what the stream takes without waiting. Returns the number of bytes. After an error the thread meets the same one,
-    /// and counts what is lost.
+    /// Writes without blocking, and returns the number of bytes written. Errors are ignored here, because the thread will hit
+    /// the same error and count the loss.
     fn write(&self, stream: &File, lines: &[u8]) -> usize {
         let written = match self {
             _ if lines.len() > DIRECT_BYTES_MAX => Ok(0),
@@ -243,11 +242,11 @@ impl Direct {
 }
 
 impl Shared {
-    /// Writes lines whenever there are some. This is the thread.
+    /// The writer thread's main loop.
     fn write(&self) {
         let mut waiting = lock(&self.waiting);
         loop {
-            let is_idle = |waiting: &mut Waiting| waiting.lines.is_empty() && !waiting.is_over;
+            let is_idle = |waiting: &mut LineBuffer| waiting.lines.is_empty() && !waiting.is_over;
             let woken = self.changed.wait_while(waiting, is_idle);
             waiting = woken.unwrap_or_else(PoisonError::into_inner);
             let is_over = waiting.lines.is_empty();
@@ -275,13 +274,13 @@ impl Shared {
         }
     }
 
-    /// Writes the number of missing lines. Returns how many are still to be told.
+    /// Writes the notice about dropped lines. Returns the count that remains unreported.
     fn tell(&self, missing: u64) -> u64 {
         let told = missing == 0 || self.put((self.notice)(missing).as_bytes()) == 0;
         if told { 0 } else { missing }
     }
 
-    /// Writes whole lines. Returns the number of lines for which there was no room.
+    /// Writes complete lines. Returns the number of lines that could not be written.
     fn put(&self, lines: &[u8]) -> u64 {
         let mut rest = lines;
         while !rest.is_empty() {
@@ -298,13 +297,13 @@ impl Shared {
         let whole = written.iter().rposition(|byte| *byte == b'\n');
         let torn = written.len() - whole.map_or(0, |at| at + 1);
         if torn > 0 {
-            // If others write to the same file, they have no room either.
+            // Truncating is safe, because other writers to the same file are out of space too.
             let _ = self.cut(torn as u64);
         }
         count(rest)
     }
 
-    /// Takes the last bytes away from a file.
+    /// Removes the last `bytes` bytes from the file.
     fn cut(&self, bytes: u64) -> io::Result<()> {
         let length = self.file.metadata()?.len();
         self.file.set_len(length.saturating_sub(bytes))?;

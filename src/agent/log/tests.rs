@@ -1,4 +1,4 @@
-//! Tests of the log: what is written where, when and in which form.
+//! Tests of the logger's destinations, timing and formats.
 
 use std::io::{PipeReader, Read};
 
@@ -23,7 +23,7 @@ fn info(control: &LogControl, text: &str) {
     log(control, ::log::Level::Info, text);
 }
 
-/// All that the log has written until its end.
+/// Drops the logger and returns everything that it wrote.
 fn written(control: LogControl, mut reader: PipeReader) -> String {
     drop(control);
     let mut text = String::new();
@@ -37,7 +37,7 @@ fn messages(text: &str) -> Vec<&str> {
 }
 
 #[test]
-fn lines_keep_their_order_and_are_indented_on_the_stream_alone() {
+fn log_lines_are_ordered_and_indented_only_on_stdout() {
     let (control, reader) = piped(false);
     control.say("==> hello");
     info(&control, "agent: one");
@@ -60,7 +60,7 @@ fn unread_lines_are_kept_up_to_a_limit_and_then_counted() {
         }
         let dropped = control.dropped().0;
         assert!(dropped > 0);
-        // This waits for the reader, but not for long.
+        // The wait for the reader times out.
         control.drain();
         let text = written(control, reader);
         let notices = text.lines().filter_map(|line| {
@@ -79,7 +79,7 @@ fn unread_lines_are_kept_up_to_a_limit_and_then_counted() {
 }
 
 #[test]
-fn a_failed_write_is_told_once_it_works_again() {
+fn failed_log_writes_are_counted() {
     let full = std::fs::File::options().write(true).open("/dev/full");
     let stream = Stream::open(full.unwrap(), |_| String::new()).unwrap();
     stream.push("one\ntwo\n");
@@ -88,7 +88,7 @@ fn a_failed_write_is_told_once_it_works_again() {
 }
 
 #[test]
-fn lines_for_a_file_are_written_together_unless_one_is_a_warning() {
+fn file_output_is_batched_except_for_warnings() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let stream = Stream::open(file.as_file(), |_| String::new()).unwrap();
     let control = LogControl::new(stream, false, None);
@@ -119,7 +119,7 @@ fn lines_for_a_file_are_written_together_unless_one_is_a_warning() {
         messages(&text())[2..],
         ["agent: three", "agent: four", "agent: five"]
     );
-    // Another thread's lines can't wait, as this one may sleep.
+    // Lines from other threads are not batched, because the event loop thread may be asleep.
     thread::scope(|scope| scope.spawn(|| info(&control, "agent: six")).join()).unwrap();
     assert_eq!(control.poll_timeout(), None);
 }
@@ -139,7 +139,7 @@ fn time_zones_are_found_by_name() {
 }
 
 #[test]
-fn lines_of_a_start_come_after_its_banner() {
+fn startup_lines_follow_banner() {
     let (control, reader) = piped(false);
     lock(&control.writing).gate = Gate::Holding(Vec::new());
     info(&control, "agent: starting");
@@ -148,7 +148,7 @@ fn lines_of_a_start_come_after_its_banner() {
     info(&control, "agent: one");
     let expected = ["==> running", "agent: starting", "agent: one"];
     assert_eq!(messages(&written(control, reader)), expected);
-    // A start that has much to say says it.
+    // If the startup buffer overflows, no lines are lost.
     let (control, reader) = piped(false);
     lock(&control.writing).gate = Gate::Holding(Vec::new());
     (0..=HELD_MAX).for_each(|_| info(&control, "agent: x"));
@@ -156,7 +156,7 @@ fn lines_of_a_start_come_after_its_banner() {
 }
 
 #[test]
-fn a_start_that_fails_has_its_warnings_shown() {
+fn failed_startup_prints_buffered_warnings() {
     let (control, reader) = piped(false);
     lock(&control.writing).gate = Gate::Holding(Vec::new());
     info(&control, "agent: starting");
@@ -169,7 +169,7 @@ fn a_start_that_fails_has_its_warnings_shown() {
 }
 
 #[test]
-fn lines_read_as_the_reference_writes_them_or_are_json() {
+fn log_lines_use_serf_format_or_json() {
     let now = Timestamp::from_millisecond(1_795_447_128_042).unwrap();
     let now = now.to_zoned_datetime(TimeZone::UTC);
     let text = format_args!("serf: [odd] \"name\"\n\x1b");
@@ -201,9 +201,9 @@ fn lines_read_as_the_reference_writes_them_or_are_json() {
     assert!(long.len() <= LINE_BYTES_MAX && long.ends_with(CUT_MARK));
 }
 
-/// With a smaller stack this test, run alone, ends the process.
+/// With a smaller stack, this test aborts the process when run alone.
 #[test]
-fn the_thread_of_the_log_has_room_for_reading_the_time_zone() {
+fn log_thread_stack_suffices_to_load_time_zone() {
     let thread = thread::Builder::new().stack_size(stream::STACK_BYTES);
     let line = thread.spawn(|| notice(false, 3)).unwrap().join().unwrap();
     assert!(line.contains("Dropped 3 log lines"), "{line}");

@@ -7,10 +7,10 @@ use std::time::Duration;
 use jiff::ZonedDateTime;
 use serde::Serialize;
 
-use crate::gossip::diagnostics::journal::{Answer, HardProbe, Note, Tcp};
+use crate::gossip::diagnostics::journal::{AckPath, DegradedProbe, Note, Tcp};
 use crate::serf::why::facts::SAME_TIME;
 use crate::serf::why::words::{NAMES_MAX, list};
-use crate::serf::why::{Account, Remark};
+use crate::serf::why::{NodeReport, Observation};
 use crate::util::sort;
 
 /// Maximum number of timeline entries.
@@ -55,7 +55,7 @@ struct Seen {
 }
 
 impl Seen {
-    fn new(from: &str, remark: &Remark) -> Self {
+    fn new(from: &str, remark: &Observation) -> Self {
         let mut seen = Self {
             first: remark.first,
             last: remark.last,
@@ -63,7 +63,7 @@ impl Seen {
             ..words(from, &remark.note)
         };
         if let Note::Probed(probe) = &remark.note
-            && probe.answer == Answer::None
+            && probe.answer == AckPath::None
         {
             seen.relays = probe.relays.iter().map(|relay| relay.to_string()).collect();
         }
@@ -115,7 +115,7 @@ impl Seen {
 }
 
 /// Returns the timeline, oldest entry first.
-pub(super) fn evidence(accounts: &[Account], now: &ZonedDateTime) -> Vec<Event> {
+pub(super) fn evidence(accounts: &[NodeReport], now: &ZonedDateTime) -> Vec<Event> {
     let mut all: Vec<Seen> = Vec::new();
     for account in accounts {
         for remark in &account.remarks {
@@ -156,7 +156,7 @@ fn words(from: &str, note: &Note) -> Seen {
         }
         Note::Probed(probe) => Seen {
             then: match probe.answer {
-                Answer::None if probe.tcp != Tcp::Untried => format!(", {}", over_tcp(probe.tcp)),
+                AckPath::None if probe.tcp != Tcp::Untried => format!(", {}", over_tcp(probe.tcp)),
                 _ => String::new(),
             },
             ..by(from, 1, probed(probe))
@@ -208,13 +208,13 @@ fn words(from: &str, note: &Note) -> Seen {
     }
 }
 
-const fn probed(probe: &HardProbe) -> &'static str {
+const fn probed(probe: &DegradedProbe) -> &'static str {
     match probe.answer {
         _ if probe.packet_bytes == 0 => "probed the node: the packet could not be sent",
-        Answer::None => "probed the node: no direct response",
-        Answer::Late => "probed the node: late response",
-        Answer::Relayed => "probed the node: response to an indirect probe only",
-        Answer::Tcp => "probed the node: response over TCP only",
+        AckPath::None => "probed the node: no direct response",
+        AckPath::Late => "probed the node: late response",
+        AckPath::Relayed => "probed the node: response to an indirect probe only",
+        AckPath::Tcp => "probed the node: response over TCP only",
     }
 }
 

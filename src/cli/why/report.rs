@@ -12,9 +12,9 @@ use crate::cli::output::some_names;
 use crate::cli::texts::fill;
 use crate::gossip::diagnostics::journal::Note;
 use crate::model::{Member, MemberStatus};
-use crate::serf::why::Account;
+use crate::serf::why::NodeReport;
 use crate::serf::why::causes::{Verdict, judge};
-use crate::serf::why::facts::{SAME_TROUBLE, is_gone, is_silent};
+use crate::serf::why::facts::{INCIDENT_WINDOW, is_gone, is_silent};
 use crate::serf::why::words::{list, short};
 use crate::util::printable::line;
 
@@ -24,7 +24,7 @@ const GROUP_NAMES_MAX: usize = 64;
 const FLAPPING: u32 = 3;
 
 /// Drops accounts from non-members and names that are not members, since any node can make them up.
-pub(super) fn limit(accounts: &mut Vec<Account>, members: &[Member]) {
+pub(super) fn limit(accounts: &mut Vec<NodeReport>, members: &[Member]) {
     let names: HashSet<&str> = members.iter().map(|member| &*member.name).collect();
     accounts.retain(|account| names.contains(&*account.from));
     for remark in accounts.iter_mut().flat_map(|it| &mut it.remarks) {
@@ -66,7 +66,7 @@ pub(super) struct Report {
 impl Report {
     pub(super) fn new(
         name: &str,
-        accounts: &[Account],
+        accounts: &[NodeReport],
         members: &[Member],
         now: &ZonedDateTime,
     ) -> Self {
@@ -100,7 +100,7 @@ impl Report {
     fn is_alike(&self, other: &Self) -> bool {
         let ages = self.gone_since.zip(other.gone_since);
         self.judged.of_group() == other.judged.of_group()
-            && ages.is_some_and(|(one, other)| one.abs_diff(other) <= SAME_TROUBLE)
+            && ages.is_some_and(|(one, other)| one.abs_diff(other) <= INCIDENT_WINDOW)
     }
 
     /// Returns the verdict and the advice. Both are escaped, so that a node name cannot forge a line.
@@ -144,14 +144,14 @@ fn span(millis: u32) -> String {
 }
 
 /// Returns the age of the most recent matching note, in milliseconds.
-fn latest(accounts: &[Account], is_it: fn(&Note) -> bool) -> Option<u32> {
+fn latest(accounts: &[NodeReport], is_it: fn(&Note) -> bool) -> Option<u32> {
     let remarks = accounts.iter().flat_map(|account| &account.remarks);
     let remarks = remarks.filter(|remark| is_it(&remark.note));
     remarks.map(|remark| remark.last).min()
 }
 
 /// Describes the member's current state and when it began.
-fn state(name: &str, accounts: &[Account], verdict: &Verdict, now: &ZonedDateTime) -> String {
+fn state(name: &str, accounts: &[NodeReport], verdict: &Verdict, now: &ZonedDateTime) -> String {
     if let [teller] = accounts
         && let Some(since) = teller.is_alone_since()
     {
@@ -178,7 +178,7 @@ fn state(name: &str, accounts: &[Account], verdict: &Verdict, now: &ZonedDateTim
         }
         _ if is_gone => match accounts
             .iter()
-            .filter(|it| it.misses_it())
+            .filter(|it| it.subject_has_not_rejoined())
             .max_by_key(|it| it.run.started)
         {
             Some(teller) => {
@@ -192,7 +192,7 @@ fn state(name: &str, accounts: &[Account], verdict: &Verdict, now: &ZonedDateTim
             let (gone, returned) = (time(now, gone), time(now, returned));
             format!("{name} {what} at {gone} and returned at {returned}.")
         }
-        _ => match latest(accounts, Note::is_trouble).filter(|age| *age > SAME_TROUBLE) {
+        _ => match latest(accounts, Note::is_trouble).filter(|age| *age > INCIDENT_WINDOW) {
             Some(age) => format!(
                 "{name} is alive. The most recent problem was at {} ({} ago).",
                 time(now, age),
@@ -255,13 +255,13 @@ mod tests {
     use std::net::{IpAddr, Ipv4Addr};
 
     use super::*;
-    use crate::gossip::diagnostics::journal::{Answer, HardProbe, Tcp};
-    use crate::serf::why::Remark;
+    use crate::gossip::diagnostics::journal::{AckPath, DegradedProbe, Tcp};
+    use crate::serf::why::Observation;
 
-    fn ago(seconds: u32, note: Note) -> Remark {
+    fn ago(seconds: u32, note: Note) -> Observation {
         let (first, last) = (seconds * 1000, seconds * 1000);
         let count = 1;
-        Remark {
+        Observation {
             first,
             last,
             count,
@@ -270,14 +270,14 @@ mod tests {
     }
 
     /// Builds the account of a member that probed `db` directly and through `relays`.
-    fn account(from: &str, relays: &[&str]) -> Account {
-        let probe = HardProbe {
-            answer: Answer::None,
+    fn account(from: &str, relays: &[&str]) -> NodeReport {
+        let probe = DegradedProbe {
+            answer: AckPath::None,
             tcp: Tcp::NoConnection,
             relays: relays.iter().copied().map(Into::into).collect(),
             packet_bytes: 80,
         };
-        Account {
+        NodeReport {
             from: from.to_owned(),
             status: MemberStatus::Failed,
             others: 2,
@@ -286,11 +286,11 @@ mod tests {
                 ago(9, Note::Suspected("n1".into(), Tcp::NoConnection)),
                 ago(9, Note::Probed(Box::new(probe))),
             ],
-            ..Account::default()
+            ..NodeReport::default()
         }
     }
 
-    fn report(accounts: &[Account]) -> String {
+    fn report(accounts: &[NodeReport]) -> String {
         let now = "2026-12-22T05:46:23Z".parse::<jiff::Timestamp>().unwrap();
         let now = now.to_zoned_datetime(jiff::tz::TimeZone::UTC);
         let (n1, n2) = (Ipv4Addr::LOCALHOST, Ipv4Addr::LOCALHOST);
@@ -347,8 +347,8 @@ No report from n2. Serf agents do not record failure causes, and responses can b
             liar.remarks.extend(account(&name, &relays).remarks);
         }
         let payload = [vec![1], rmp_serde::to_vec(&liar).unwrap()].concat();
-        let told = Account::decode("n1".to_owned(), &payload).unwrap();
-        let invented = Account::decode(long(0), &payload).unwrap();
+        let told = NodeReport::decode("n1".to_owned(), &payload).unwrap();
+        let invented = NodeReport::decode(long(0), &payload).unwrap();
         let members = [Member::alive("n1", IpAddr::V4(Ipv4Addr::LOCALHOST), 7946)];
         let mut accounts = vec![told, invented];
         limit(&mut accounts, &members);

@@ -18,7 +18,7 @@ use crate::gossip::codec::stream::PushPull;
 use crate::gossip::context::Context;
 use crate::gossip::membership::state::Members;
 use crate::gossip::membership::table::Implementation;
-use crate::util::work::Share;
+use crate::util::work::TimeSlice;
 
 /// Maximum number of incoming push/pulls in progress. memberlist's `maxPushPullRequests` is 128, which rejects many joins when
 /// hundreds of nodes start with the same seed.
@@ -50,7 +50,7 @@ pub(crate) struct Merge {
     /// The address that this node dialed, if it started the push/pull.
     dialed: Option<SocketAddr>,
     /// The current time slice.
-    share: Share,
+    share: TimeSlice,
     /// The slice also ends when this many events are waiting for the delegate.
     events_limit: usize,
 }

@@ -33,8 +33,8 @@ const LISTED_BYTES_MAX: usize = 1024 * 1024;
 pub(crate) const SHARED_BYTES_MAX: usize = 1024 * 1024;
 
 /// Number of failed push/pulls after which a new node trusts unsolicited states.
-const UNASKED_MAX: u8 = 5;
-/// How much of a state is searched for its sender, in bytes: about 100 nodes.
+const FAILED_PULLS_MAX: u8 = 5;
+/// Length of the prefix of a state that is searched for the sender, in bytes: about 100 nodes.
 const SEARCHED_BYTES: usize = 16 * 1024;
 
 /// An incoming push/pull that has not been answered yet.
@@ -65,7 +65,7 @@ pub(crate) struct PushPulls {
     is_told: bool,
     /// Number of failed push/pulls with members that answer pings.
     unasked: u8,
-    /// How often this node has sent its state.
+    /// Number of times this node has sent its state.
     states_sent: u64,
     requests: HashMap<StreamId, Request>,
     /// The requests for which no state has been encoded yet. They are served last in, first out, because under overload the oldest
@@ -85,7 +85,7 @@ impl PushPulls {
         }
     }
 
-    /// Ends the first contact if it takes too long.
+    /// Ends the initial pull if its deadline has passed.
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
         if self.poll_timeout().is_some_and(|until| until <= now) {
             self.handle_first_contact();
@@ -94,7 +94,7 @@ impl PushPulls {
 
     /// Handles a state that has been merged completely.
     pub(crate) const fn handle_merged(&mut self, exchange: &Exchange) {
-        if !matches!(exchange, Exchange::Answer(_)) {
+        if !matches!(exchange, Exchange::Incoming(_)) {
             self.is_told = true;
             self.handle_first_contact();
         }
@@ -120,9 +120,9 @@ impl PushPulls {
 
     /// Handles a failed push/pull with a member that answers pings. A node without outgoing TCP eventually has to trust unsolicited
     /// states.
-    pub(crate) const fn handle_unasked(&mut self) {
+    pub(crate) const fn handle_failed_pull(&mut self) {
         self.unasked = self.unasked.saturating_add(1);
-        if self.unasked >= UNASKED_MAX {
+        if self.unasked >= FAILED_PULLS_MAX {
             self.is_told = true;
         }
     }
@@ -132,13 +132,13 @@ impl PushPulls {
         self.first_contact = FirstContact::Over;
     }
 
-    /// Bytes held for states that wait for an answer, or are merged.
+    /// Bytes held for states that await a response or a merge.
     pub(crate) fn held(&self) -> usize {
         let requests = self.requests.values().map(|request| request.state.held());
         requests.sum::<usize>() + self.merges.held()
     }
 
-    /// Whether this node has sent its state to one node only, or to none.
+    /// Whether this node has sent its state at most once.
     pub(crate) const fn is_known_to_one(&self) -> bool {
         self.states_sent <= 1
     }
@@ -178,7 +178,8 @@ impl PushPulls {
         // Anyone may join, or pull with an empty request. Any other request must list this node, or it was meant for the previous
         // owner of this address.
         let is_for_any_node = state.is_join() || state.nodes_left() == 0;
-        if !is_for_any_node && state.node_bytes() <= LISTED_BYTES_MAX && !state.lists(&members.name) {
+        if !is_for_any_node && state.node_bytes() <= LISTED_BYTES_MAX && !state.lists(&members.name)
+        {
             let error = "the request is meant for a node that previously used this address";
             return cx.act(Action::Refuse(id, Reason::NotAllowed, error));
         }
@@ -224,12 +225,12 @@ impl PushPulls {
         Some((request.from, request.state))
     }
 
-    /// The state with which another node has begun a push/pull on this stream.
+    /// The peer's state in the inbound push/pull on this stream.
     pub(crate) fn request(&self, id: StreamId) -> Option<&PushPull> {
         self.requests.get(&id).map(|request| &request.state)
     }
 
-    /// Takes the next waiting push/pull, if it can be answered with the same state as the last one.
+    /// Dequeues the next waiting request if `is_alike` accepts it.
     pub(crate) fn next_if(&mut self, is_alike: impl FnOnce(&PushPull) -> bool) -> Option<StreamId> {
         let next = *self.waiting.back()?;
         is_alike(self.request(next)?).then(|| self.waiting.pop_back())?
@@ -256,7 +257,7 @@ fn member_to_ask(
 
 /// Encodes this node's state: all known nodes that other agents accept, and the delegate's part.
 pub(crate) fn encode_state(members: &Members, join: bool, user_state: &[u8]) -> Vec<u8> {
-    // This node comes first: that identifies the sender, and there may be no room for all nodes.
+    // The local node comes first, which identifies the sender and survives truncation of the list.
     let nodes = members.nodes.iter();
     let nodes = nodes.filter(|node| node.info.name != members.name && node.can_be_sent());
     let nodes = std::iter::once(members.nodes.local())

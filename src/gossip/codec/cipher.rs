@@ -1,4 +1,4 @@
-//! AES for a key of any of its three sizes: as GCM, as a keystream, and as the key's fingerprint.
+//! AES-128, AES-192 and AES-256 primitives: GCM, a CTR keystream, and key fingerprints.
 
 use aes_gcm::aead::inout::InOutBuf;
 use aes_gcm::aes::cipher::consts::{U12, U16};
@@ -9,10 +9,10 @@ use base64::Engine as _;
 use ctr::Ctr32BE;
 use zeroize::Zeroizing;
 
-/// Size of a block of AES, in bytes.
+/// AES block size in bytes.
 pub(super) const BLOCK_BYTES: usize = 16;
 
-/// A key with its precomputed schedule.
+/// An AES-GCM instance with an expanded key schedule.
 pub(super) trait Cipher {
     /// Encrypts in place and returns the tag. Fails only above 64 GiB.
     fn encrypt(&self, nonce: &Nonce<U12>, extra: &[u8], text: &mut [u8]) -> Option<Tag>;
@@ -34,7 +34,7 @@ impl<C: AeadInOut<NonceSize = U12, TagSize = U16>> Cipher for C {
     }
 }
 
-/// `None` if the key does not have 16, 24 or 32 bytes, here and below.
+/// Creates an AES-GCM instance. Returns `None` unless the key is 16, 24 or 32 bytes long.
 pub(super) fn cipher(key: &[u8]) -> Option<Box<dyn Cipher + Send>> {
     Some(match key.len() {
         16 => Box::new(AesGcm::<Aes128, U12>::new_from_slice(key).ok()?),
@@ -43,7 +43,7 @@ pub(super) fn cipher(key: &[u8]) -> Option<Box<dyn Cipher + Send>> {
     })
 }
 
-/// The keystream of a key from this counter on.
+/// Creates an AES-CTR keystream that starts at `counter`. Returns `None` if the key length is invalid.
 pub(super) fn keystream(
     key: &[u8],
     counter: [u8; BLOCK_BYTES],
@@ -55,15 +55,16 @@ pub(super) fn keystream(
     })
 }
 
-/// Tells a key from others, and nothing about it: what a cipher makes of no text. `None` if there is no such cipher.
+/// Key fingerprint: the GCM tag of an empty message, which identifies the key without revealing it. Returns `None` if the key
+/// length is invalid.
 pub(super) fn fingerprint(key: &[u8]) -> Option<String> {
-    // No message has this nonce but by a chance of one to 2^96.
+    // A message's random nonce collides with the all-zero nonce with probability 2^-96.
     let tag = cipher(key)?.encrypt(&Nonce::<U12>::default(), b"fingerprint", &mut []);
     wipe_stack();
     Some(base64::engine::general_purpose::STANDARD.encode(tag?))
 }
 
-/// Overwrites the part of the stack where keys were expanded, since moving a value leaves a copy.
+/// Overwrites the stack region used for key expansion, because moves leave copies of key material behind.
 #[inline(never)]
 pub(super) fn wipe_stack() {
     Zeroizing::new([0u8; 16 * 1024]);

@@ -1,12 +1,11 @@
-//! Encryption of packets and streams with AES-GCM and the keys of a [`Keyring`].
+//! AES-GCM encryption of packets and streams with the keys of a [`Keyring`].
 //!
-//! An encrypted payload consists of a version byte, a nonce, the ciphertext and a tag. Current nodes use version 1;
-//! version 0, with padding, comes from nodes of protocol version 1. The caller passes the additional data that the tag
-//! covers.
+//! An encrypted payload consists of a version byte, a nonce, the ciphertext and a tag. Current nodes use version 1; nodes of
+//! protocol version 1 send the padded version 0. The caller supplies the associated data.
 //!
-//! [`Ciphers`] encrypts and decrypts with one call of the crate. That would take 17 ms for the 20 MiB that Serf
-//! accepts on streams, and 1.5 s on a processor without instructions for AES. Any machine can cause that without a key, once
-//! for each key of the ring. [`Decryption`] therefore decrypts in slices.
+//! [`Ciphers`] encrypts and decrypts in one shot. For the 20 MiB that Serf accepts on a stream, that would take 17 ms, or 1.5 s
+//! on a CPU without AES instructions. An unauthenticated peer could trigger this work once per installed key, so [`Decryption`]
+//! decrypts incrementally.
 //!
 //! Source: hashicorp/memberlist, `security.go`; NIST SP 800-38D, sections 6 and 7.
 
@@ -51,7 +50,7 @@ impl EncryptionVersion {
         }
     }
 
-    /// Most bytes that encryption adds to a payload.
+    /// Maximum number of bytes that encryption adds to a payload.
     pub(in crate::gossip) const fn overhead(self) -> usize {
         self.encrypted_len(0)
     }
@@ -74,7 +73,7 @@ pub enum DecryptError {
     /// The payload is shorter than the shortest valid one.
     #[error("Payload is too small to decrypt: {0}")]
     TooSmall(usize),
-    /// It was encrypted with another key or label, or is damaged.
+    /// The payload is corrupt, or was encrypted with a different key or label.
     #[error("No installed keys could decrypt the message")]
     Keys,
     /// The padding is invalid.
@@ -130,12 +129,12 @@ impl Payload {
     }
 }
 
-/// The keys of a ring with their precomputed schedules.
+/// A keyring with expanded key schedules.
 pub(in crate::gossip) struct Ciphers {
     ring: Keyring,
-    /// One for each key of the ring.
+    /// One cipher per key, in keyring order.
     ciphers: Vec<Box<dyn Cipher + Send>>,
-    /// Position of the key that decrypted last, besides the primary one. During a key rotation it is likely to be needed
+    /// Index of the secondary key that most recently decrypted a payload. During a key rotation, that key is likely to be needed
     /// again.
     last: Cell<usize>,
 }
@@ -163,14 +162,14 @@ impl Ciphers {
         }
     }
 
-    /// The keys.
+    /// The keyring.
     pub(in crate::gossip) const fn ring(&self) -> &Keyring {
         &self.ring
     }
 
-    /// Appends `text`, encrypted with the primary key. The tag covers `extra` as well.
+    /// Appends `text`, encrypted with the primary key. `extra` is the associated data.
     ///
-    /// The generator must be unpredictable: a repeated nonce reveals the key.
+    /// `rng` must be cryptographically secure, because nonce reuse reveals GCM's authentication key.
     pub(in crate::gossip) fn encrypt<R: CryptoRng + ?Sized>(
         &self,
         version: EncryptionVersion,
@@ -224,8 +223,7 @@ impl Ciphers {
         length.map(drop)
     }
 
-    /// Positions of the keys in the order in which they are tried: the primary one, the one that was right last, and the
-    /// others.
+    /// Key indices in trial order: the primary key, the most recently successful secondary key, then the rest.
     fn order(&self) -> impl Iterator<Item = usize> + use<> {
         let last = self.last.get();
         let count = self.ciphers.len();
@@ -235,22 +233,22 @@ impl Ciphers {
     }
 }
 
-/// A decryption in slices. Nothing is decrypted before the tag is verified: for each key of the ring, the whole ciphertext
-/// is hashed first.
+/// An incremental decryption. Nothing is decrypted until the tag is verified, so each candidate key first hashes the whole
+/// ciphertext.
 pub(in crate::gossip) struct Decryption {
     payload: Payload,
     extra: Vec<u8>,
-    /// Keys still to be tried; the next one is last.
+    /// Untried keys, in reverse order.
     keys: Vec<Key>,
     attempt: Option<Attempt>,
-    /// Number of bytes hashed, or after that decrypted.
+    /// Number of bytes processed in the current pass (hashing or decryption).
     at: usize,
 }
 
 /// The attempt to decrypt with one key.
 struct Attempt {
     stream: Box<dyn StreamCipher + Send>,
-    /// Combined with the hash, this gives the tag.
+    /// XORed with the hash to produce the tag.
     mask: [u8; BLOCK_BYTES],
     hash: GHash,
     /// Whether the tag was verified.
@@ -262,7 +260,7 @@ impl Attempt {
         let mut counter = [0; BLOCK_BYTES];
         let mut hash_key = ghash::Key::default();
         keystream(key.as_bytes(), counter)?.apply_keystream(&mut hash_key);
-        // The first block of this keystream is for the tag, the others for the text.
+        // The first keystream block masks the tag, and the remaining blocks decrypt the text.
         counter[..NONCE_BYTES].copy_from_slice(nonce);
         counter[BLOCK_BYTES - 1] = 1;
         let mut stream = keystream(key.as_bytes(), counter)?;
@@ -289,7 +287,7 @@ impl Attempt {
 }
 
 impl Decryption {
-    /// Starts with a payload whose tag also covers `extra`.
+    /// Starts decrypting `payload`. `extra` is the associated data.
     pub(in crate::gossip) fn new(
         ciphers: &Ciphers,
         extra: Vec<u8>,
@@ -374,7 +372,7 @@ mod tests {
         payload.split_off(6)
     }
 
-    /// Decrypts in slices. Also returns the number of calls.
+    /// Decrypts incrementally. Also returns the number of steps.
     fn in_slices(
         ciphers: &Ciphers,
         extra: &[u8],
@@ -398,7 +396,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_key_decrypts_at_once_and_in_slices_unless_something_is_damaged(
+        fn one_shot_and_incremental_decryption_agree(
             text in proptest::collection::vec(any::<u8>(), 0..300),
             extra in proptest::collection::vec(any::<u8>(), 0..40),
             length in prop_oneof![Just(16), Just(24), Just(32)],
@@ -439,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn reasons_are_told_apart() {
+    fn decrypt_errors_are_distinguished() {
         let decrypt =
             |payload: &[u8]| ciphers(&[key(16, 1)]).decrypt(b"", payload, &mut Vec::new());
         assert_eq!(decrypt(b""), Err(DecryptError::Empty));
@@ -451,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_that_was_right_last_is_tried_second() {
+    fn last_successful_key_is_tried_second() {
         let keys = [1, 2, 3, 4].map(|byte| key(16, byte));
         let ciphers = ciphers(&keys);
         for (right, order) in [
@@ -468,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn padding_past_the_start_is_refused() {
+    fn invalid_padding_is_rejected() {
         for last in [0, 17, 255] {
             let mut text = [7; 16];
             text[15] = last;

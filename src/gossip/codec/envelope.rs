@@ -36,7 +36,7 @@ pub const LABEL_BYTES_MAX: usize = 255;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LabelError {
-    /// The label has this many bytes, which are too many.
+    /// The label is too long. Contains its length in bytes.
     #[error("the label is {0} bytes, but the limit is {LABEL_BYTES_MAX}")]
     TooLong(usize),
     /// The label in the header is empty.
@@ -45,7 +45,7 @@ pub enum LabelError {
     /// The header is incomplete.
     #[error("cannot decode label; it has been truncated")]
     Truncated,
-    /// The label is another cluster's.
+    /// The label belongs to a different cluster.
     #[error("discarding a message with the unacceptable label {0:?}")]
     Mismatch(String),
     /// There is a label although a proxy should have removed it.
@@ -68,7 +68,7 @@ impl Label {
         Ok(Self(text.into()))
     }
 
-    /// The text.
+    /// The label as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -92,7 +92,7 @@ impl Label {
     }
 }
 
-/// How packets and streams are labelled, compressed and encrypted.
+/// How packets and streams are labeled, compressed and encrypted.
 #[derive(Debug, Clone)]
 #[cfg_attr(not(feature = "internals"), non_exhaustive)]
 pub struct EnvelopeConfig {
@@ -133,7 +133,7 @@ impl Default for EnvelopeConfig {
 /// Encodes and decodes the layers around the messages of packets and streams.
 #[derive(Debug)]
 pub struct Envelope {
-    /// Without the keys.
+    /// The settings, without the keyring, which is moved to `ciphers`.
     pub(in crate::gossip) config: EnvelopeConfig,
     ciphers: Option<Ciphers>,
 }
@@ -156,7 +156,7 @@ impl Envelope {
         requires_key || !self.config.label.as_str().is_empty()
     }
 
-    /// Replaces the encryption keys. Its first key encrypts everything sent from now on.
+    /// Replaces the keyring. The new primary key encrypts all subsequent messages.
     pub fn set_keyring(&mut self, keyring: Keyring) {
         self.ciphers = Some(Ciphers::new(keyring));
     }
@@ -203,19 +203,19 @@ impl Envelope {
 /// LZW, the only algorithm.
 const ALGORITHM_LZW: u8 = 0;
 const LITERAL_BITS: u8 = 8;
-/// Largest growth of the output buffer, in bytes.
+/// Maximum growth of the output buffer per step, in bytes.
 const CHUNK_BYTES_MAX: usize = 64 * 1024;
 
 /// Why a compressed message could not be decompressed.
 #[derive(Debug, thiserror::Error)]
 pub enum DecompressError {
-    /// The algorithm or the data are missing.
+    /// The message's fields cannot be decoded.
     #[error("malformed compressed message: {0}")]
     Malformed(rmp_serde::decode::Error),
     /// The algorithm is unknown.
     #[error("cannot decompress unknown algorithm {0}")]
     Algorithm(u8),
-    /// The data are damaged or incomplete.
+    /// The data is corrupt or truncated.
     #[error("the compressed data is corrupt")]
     Damaged,
     /// The result is larger than this limit, in bytes.
@@ -226,7 +226,7 @@ pub enum DecompressError {
     Empty,
 }
 
-/// It may have megabytes, so other fields are refused, not skipped.
+/// The body of a `compress` message. It can be megabytes long, so unknown fields are rejected rather than skipped.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase", deny_unknown_fields)]
 struct Compressed<'a> {
@@ -237,14 +237,14 @@ struct Compressed<'a> {
 }
 
 thread_local! {
-    /// Their tables have 30 and 60 KiB, which some allocators would get from the system and give back for each packet. Only
-    /// those of clusters without encryption are kept: what they contain could be a key.
+    /// Cached because the LZW tables take 30 and 60 KiB, which some allocators would map and unmap for every packet. Encrypted
+    /// clusters do not use the cache, because the tables could retain an encryption key.
     static ENCODER: Cell<Option<Encoder>> = const { Cell::new(None) };
     static DECODER: Cell<Option<Decoder>> = const { Cell::new(None) };
 }
 
-/// Compresses `message`. `None` if that would not make it smaller. `keep` says whether the next call may use the encoder again:
-/// not after a large message, which needs large tables.
+/// Compresses `message`, or returns `None` if the result would not be smaller. `keep` caches the encoder for the next call;
+/// callers clear it for large messages, which grow the tables.
 pub(in crate::gossip) fn compress(message: &[u8], keep: bool) -> Option<Vec<u8>> {
     let new = || Encoder::new(BitOrder::Lsb, LITERAL_BITS);
     let mut encoder = ENCODER.take().unwrap_or_else(new);
@@ -338,7 +338,7 @@ pub(in crate::gossip) fn decompress(
     result.map(drop)
 }
 
-/// A decompression in slices.
+/// An incremental decompression.
 pub(in crate::gossip) struct Decompression {
     decoder: Decoder,
     /// Position of the remaining compressed data in the body.
@@ -357,7 +357,7 @@ impl Decompression {
             return Err(DecompressError::Algorithm(compressed.algo));
         }
         let packed = compressed.buf.0;
-        // The data borrow from the body, unless they are empty.
+        // Unless it is empty, `packed` is a subslice of `body`.
         let start = (packed.as_ptr() as usize).saturating_sub(body.as_ptr() as usize);
         let new = || Decoder::new(BitOrder::Lsb, LITERAL_BITS);
         Ok(Self {
@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bomb_stops_at_the_limit() {
+    fn decompression_bomb_stops_at_limit() {
         let bomb = pack(&vec![0; 1 << 24]);
         assert!(bomb.len() < 1 << 15);
         let mut out = Vec::new();
@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_gets_smaller_is_compressed() {
+    fn compression_is_skipped_unless_smaller() {
         assert_eq!(compress(b"short", true), None);
         let message = b"again and ".repeat(50);
         let compressed = compress(&message, true).unwrap();
@@ -482,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_kept_that_could_contain_a_key() {
+    fn lzw_tables_are_not_cached_with_encryption() {
         for keyring in [None, Some(Keyring::new(Key::new(&[1; 16]).unwrap()))] {
             let is_plain = keyring.is_none();
             let envelope = Envelope::new(EnvelopeConfig {
@@ -505,9 +505,9 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
-        fn anything_comes_back(message in proptest::collection::vec(0u8..8, 1..20_000)) {
+        fn compression_round_trips(message in proptest::collection::vec(0u8..8, 1..20_000)) {
             let body = pack(&message);
-            // What was left in the middle, and the message before, change nothing.
+            // Neither an aborted decompression nor the previous message affects the result.
             prop_assert!(unpack(&body, message.len() / 2).is_err());
             if let Some(compressed) = compress(&message, true) {
                 prop_assert_eq!(&compressed[1..], &body);
@@ -523,7 +523,7 @@ mod tests {
         }
 
         #[test]
-        fn slices_give_what_the_whole_gives(message in proptest::collection::vec(0u8..8, 1..20_000), bytes in 1usize..30_000) {
+        fn incremental_decompression_matches_one_shot(message in proptest::collection::vec(0u8..8, 1..20_000), bytes in 1usize..30_000) {
             let body = pack(&message);
             let mut unpacking = Decompression::new(&body, 20_000).unwrap();
             let mut calls = 1;

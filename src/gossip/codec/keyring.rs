@@ -1,7 +1,7 @@
-//! The encryption keys of a cluster. The primary key encrypts, all keys decrypt.
+//! The encryption keys of a cluster. The primary key encrypts, and any installed key can decrypt.
 //!
-//! Rules and error texts are memberlist's (`keyring.go`; the texts as in the released version), because clients see the
-//! texts in the results of key operations.
+//! The rules and error messages match the released version of memberlist (`keyring.go`), because clients see the messages in the
+//! results of key operations.
 
 use std::fmt;
 use std::str::FromStr;
@@ -15,13 +15,13 @@ use zeroize::Zeroizing;
 
 use super::cipher::fingerprint;
 
-/// Base64 as Go decodes it: surplus bits before the padding are ignored.
+/// Base64 as Go decodes it: trailing bits before the padding are ignored.
 const STANDARD: GeneralPurpose = GeneralPurpose::new(
     &ALPHABET,
     GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true),
 );
 
-/// Most keys in a ring. Data that can't be decrypted are tried with each key.
+/// Maximum number of keys. The limit bounds the cost of undecryptable input, which is tried with every key.
 pub const KEYS_MAX: usize = 64;
 
 /// A key of 16, 24 or 32 bytes, for AES-128, 192 or 256. Its memory is zeroed when it is dropped.
@@ -54,7 +54,7 @@ impl Key {
 impl FromStr for Key {
     type Err = KeyringFileError;
 
-    /// Reads base64, as [`to_base64`](Self::to_base64) writes it.
+    /// Parses the base64 encoding produced by [`to_base64`](Self::to_base64).
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         Ok(Self::new(&Zeroizing::new(decode_base64(text)?))?)
     }
@@ -83,13 +83,13 @@ pub enum KeyringError {
     /// The length is not valid for AES.
     #[error("key size must be 16, 24 or 32 bytes")]
     Size,
-    /// The ring has no room for another key.
+    /// The keyring is full.
     #[error("The keyring is full ({KEYS_MAX} keys); remove a key that is no longer used")]
     Full,
     /// The key is not installed, so it can't be made primary.
     #[error("Requested key is not in the keyring")]
     Unknown,
-    /// The key is the primary one, so it can't be removed.
+    /// The primary key cannot be removed.
     #[error("Removing the primary key is not allowed")]
     Primary,
 }
@@ -99,9 +99,10 @@ pub enum KeyringError {
 pub struct Keyring {
     /// The primary key first.
     keys: Vec<Key>,
-    /// The fingerprint of the configured key with which this ring began, if its file is to tell. The key itself may be removed.
+    /// Fingerprint of the configured key that the keyring was seeded with, to be stored in the keyring file. The key itself may
+    /// have been removed since.
     seed: Option<String>,
-    /// If it has a seed: the fingerprints of the latest keys that were removed, at most [`KEYS_MAX`].
+    /// Fingerprints of the last [`KEYS_MAX`] removed keys. Tracked only if `seed` is set.
     removed: Vec<String>,
 }
 
@@ -115,8 +116,8 @@ impl Keyring {
         }
     }
 
-    /// Creates a ring that begins with a configured key. Its file remembers the fingerprint, so that a later start can tell whether
-    /// the cluster has changed its keys since, or the user has configured another one.
+    /// Creates a keyring from a configured key. The keyring file stores the key's fingerprint, so that after a restart a key
+    /// rotation in the cluster can be distinguished from a configuration change.
     pub fn seeded(key: Key) -> Self {
         Self {
             seed: fingerprint(key.as_bytes()),
@@ -124,12 +125,14 @@ impl Keyring {
         }
     }
 
-    /// Continues with this ring from a file while `key` is configured. If that is not the key with which the ring began, the user has
-    /// changed it. Then it becomes the primary key, alone if the ring never had it. But one that the cluster has removed stays out: it was
-    /// written into the configuration before the last change of keys.
+    /// Reconciles a keyring loaded from a file with the configured `key`.
+    ///
+    /// If `key` differs from the seed, the user has changed the configuration. An installed key then becomes primary, and an
+    /// unknown key replaces the whole keyring. A key that the cluster has removed is ignored, because the configuration predates
+    /// the last rotation.
     ///
     /// # Errors
-    /// [`KeyringError::Unknown`] if the ring began without a configured key, and does not have this one.
+    /// [`KeyringError::Unknown`] if the keyring has no seed and does not contain `key`.
     pub fn resume(mut self, key: Key) -> Result<Self, KeyringError> {
         let (seed, is_known) = (fingerprint(key.as_bytes()), self.keys.contains(&key));
         let was_removed = seed.as_ref().is_some_and(|it| self.removed.contains(it));
@@ -145,7 +148,7 @@ impl Keyring {
         Ok(self)
     }
 
-    /// The keys, the primary one first.
+    /// The keys, starting with the primary key.
     pub fn keys(&self) -> &[Key] {
         &self.keys
     }
@@ -203,7 +206,7 @@ impl Keyring {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyringFileError {
-    /// It is not a JSON array of strings.
+    /// The file is not a JSON array of strings.
     #[error(
         "Failed to decode keyring file: expected a JSON array of base64 keys at line {line}, column {column}"
     )]
@@ -219,16 +222,17 @@ pub enum KeyringFileError {
     /// A key has an invalid length, or there are too many keys.
     #[error("Failed to restore keyring: {0}")]
     Key(#[from] KeyringError),
-    /// It contains no keys.
+    /// The file contains no keys.
     #[error("Keyring file contains no keys")]
     Empty,
 }
 
 impl Keyring {
-    /// Parses the content of a keyring file: a JSON array of keys in base64, the primary key first. If the ring began with a
-    /// configured key, the array is in an object, beside the fingerprints of that key and of removed ones.
+    /// Parses a keyring file: a JSON array of base64 keys, starting with the primary key. A seeded keyring wraps the array in an
+    /// object that also holds the fingerprints of the seed and of removed keys.
     ///
-    /// # Errors [`KeyringFileError`].
+    /// # Errors
+    /// [`KeyringFileError`].
     #[cfg(feature = "agent")]
     pub fn from_json(text: &str) -> Result<Self, KeyringFileError> {
         #[derive(serde::Deserialize)]
@@ -261,10 +265,9 @@ impl Keyring {
         Ok(ring)
     }
 
-    /// The content of a keyring file, as `from_json` reads it. A list is formatted like Serf's.
+    /// Serializes the keyring in the format that `from_json` parses. The key list is formatted as in Serf.
     pub fn to_json(&self) -> String {
-        // There is room for all from the start: a text that grows leaves copies of keys in freed memory. The line
-        // of a key has up to 50 bytes.
+        // Allocate up front, because reallocation would leave copies of keys in freed memory. A key's line takes up to 50 bytes.
         let mut text = String::with_capacity(64 * (2 + self.keys.len() + self.removed.len()));
         if let Some(seed) = &self.seed {
             let removed = self.removed.iter().map(|print| format!("\"{print}\""));
@@ -288,7 +291,7 @@ impl Keyring {
 impl<'de> Deserialize<'de> for Keyring {
     /// Reads the keys in base64, the primary one first, as [`to_json`](Self::to_json) writes them.
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        // The error would contain what is there instead, perhaps a key.
+        // The original error quotes the input, which may be a key.
         let keys = Vec::deserialize(deserializer)
             .map_err(|_| D::Error::custom("expected a list of keys in base64"))?;
         Self::from_base64(keys).map_err(D::Error::custom)
@@ -324,7 +327,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_follow_the_rules_of_the_reference() {
+    fn key_operations_match_serf() {
         let key = |byte: u8| Key::new(&[byte; 16]).unwrap();
         let mut ring = Keyring::new(key(1));
         ring.install(key(2)).unwrap();
@@ -341,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ring_holds_so_many_keys() {
+    fn full_keyring_rejects_new_keys() {
         let key = |number: usize| Key::new(&[number as u8; 16]).unwrap();
         let mut ring = Keyring::new(key(0));
         for number in 1..KEYS_MAX {
@@ -369,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_base64_is_located_as_go_does() {
+    fn base64_error_offset_matches_go() {
         assert_eq!(decode_base64("xx!"), Err(InvalidBase64(2)));
         assert_eq!(decode_base64("AAAAAAAAAAA"), Err(InvalidBase64(8)));
         assert_eq!(decode_base64("AAAA\n").unwrap(), [0, 0, 0]);
@@ -377,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn keyring_files_read_and_write_as_the_reference_has_them() {
+    fn keyring_file_format_matches_serf() {
         let text = "[\n  \"AgICAgICAgICAgICAgICAg==\",\n  \"AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEB\"\n]";
         let ring = Keyring::from_json(text).unwrap();
         assert_eq!(ring.keys()[0].as_bytes(), [2; 16]);
@@ -396,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ring_outlives_the_configured_key_until_that_is_changed() {
+    fn saved_keyring_wins_until_configured_key_changes() {
         let key = |byte: u8| Key::new(&[byte; 16]).unwrap();
         let keys = |ring: &Keyring| {
             ring.keys()
@@ -405,7 +408,7 @@ mod tests {
                 .collect::<Vec<_>>()
         };
         let reread = |ring: &Keyring| Keyring::from_json(&ring.to_json()).unwrap();
-        // The cluster has changed from 1 to 5, then to 2, and got 3 beside it.
+        // The cluster rotates from key 1 to 5 to 2, and then installs 3.
         let mut ring = Keyring::seeded(key(1)).resume(key(1)).unwrap();
         for (old, new) in [(1, 5), (5, 2)] {
             ring.install(key(new)).unwrap();
@@ -413,7 +416,7 @@ mod tests {
             ring.remove(&[old; 16]).unwrap();
         }
         ring.install(key(3)).unwrap();
-        // The configuration is brought up to date, and put back from a backup.
+        // The configuration is updated, then restored from a backup.
         let updated = reread(&reread(&ring).resume(key(2)).unwrap());
         assert_eq!(keys(&updated.resume(key(1)).unwrap()), [2, 3]);
         for (configured, expected) in [
@@ -425,18 +428,18 @@ mod tests {
         ] {
             let resumed = reread(&ring).resume(key(configured)).unwrap();
             assert_eq!(keys(&resumed), expected, "{configured}");
-            // The next start with that key finds the same.
+            // Restarting with the same key changes nothing.
             let again = reread(&resumed).resume(key(configured)).unwrap();
             assert_eq!(again, resumed);
         }
-        // A list that was written for `keyring_file` alone.
+        // An unseeded list, as written for `keyring_file` alone.
         let list = Keyring::from_json(&format!("[\"{}\"]", key(2).to_base64())).unwrap();
         assert_eq!(keys(&list.clone().resume(key(2)).unwrap()), [2]);
         assert_eq!(list.resume(key(1)), Err(KeyringError::Unknown));
     }
 
     #[test]
-    fn a_wrong_keyring_file_is_not_shown() {
+    fn keyring_file_error_omits_contents() {
         let error = Keyring::from_json("\n\"AQEBAQEBAQEBAQEBAQEBAQ==\"").unwrap_err();
         assert!(
             error.to_string().ends_with("at line 2, column 26"),

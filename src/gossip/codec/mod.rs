@@ -1,7 +1,7 @@
-//! The bytes of memberlist's protocol: encodes and decodes them, and knows no cluster.
+//! Encoding and decoding of memberlist's wire format. This module holds no cluster state.
 //!
-//! A `packet` is an `envelope` of label, `encryption`, checksum, compression and compounds around `message`s. A `stream` has the same
-//! envelope, and is decoded as it arrives. Both use the keys of the `keyring`, each with its `cipher`.
+//! A `packet` wraps `message`s in an `envelope`: label, `encryption`, checksum, compression and compound framing. A `stream`
+//! uses the same envelope and is decoded incrementally. Both use the keys in the `keyring`, with one `cipher` per key.
 
 mod cipher;
 pub(crate) mod encryption;

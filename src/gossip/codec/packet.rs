@@ -21,33 +21,34 @@ pub const PACKET_BYTES_BUDGET: usize = super::envelope::PACKET_BYTES_DEFAULT;
 pub const PACKET_BYTES_RANGE: RangeInclusive<usize> = 576 - 28..=9000 - 28;
 /// Largest packet that UDP can carry, in bytes.
 pub const PACKET_BYTES_MAX: usize = 65_507;
-/// Most bytes to which a packet can be decompressed, and all messages in it together. Serf does not compress packets that would be
+/// Maximum decompressed size of a packet, and of all its nested messages combined. Serf does not compress packets that would be
 /// too large for UDP.
 pub const DECOMPRESSED_BYTES_MAX: usize = 64 * 1024;
-/// Deepest nesting of compressed messages and compounds, without the two outermost layers.
+/// Maximum nesting depth of compressed and compound messages, excluding the two outermost layers.
 pub const NESTED_DEPTH_MAX: usize = 4;
-/// Most messages in a compound, whose number is one byte.
+/// Maximum number of messages in a compound. The count is encoded as one byte.
 pub const COMPOUND_MESSAGES_MAX: usize = 255;
-/// Most messages in a packet, nested ones included. Agents send no nested compounds, and 500 new members take some milliseconds.
+/// Maximum number of messages in a packet, including nested messages. Agents do not send nested compounds, and adding 500 new
+/// members takes a few milliseconds.
 pub const MESSAGES_MAX: usize = 2 * COMPOUND_MESSAGES_MAX;
-/// Bytes that each message in a compound needs besides its own.
+/// Overhead per message in a compound, in bytes.
 pub const COMPOUND_ENTRY_BYTES: usize = 2;
-/// Smaller packets are sent as they are. To compress one seldom saves a byte, and takes longer than all the rest.
+/// Smaller packets are not compressed: compression rarely shrinks them, and would dominate the cost of sending.
 pub(crate) const COMPRESSED_BYTES_MIN: usize = 256;
 const CHECKSUM_HEADER_BYTES: usize = 5;
 /// First memberlist protocol version that supports checksums.
 const CHECKSUM_PROTOCOL_MIN: u8 = 5;
 
-/// Why a packet is refused.
+/// Why a packet is rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum PacketError {
-    /// It belongs to another cluster, or its label header is invalid.
+    /// The packet belongs to another cluster, or its label header is invalid.
     #[error(transparent)]
     Label(#[from] LabelError),
-    /// It is not encrypted, or with none of this node's keys.
+    /// The packet is unencrypted, or encrypted with an unknown key.
     #[error("Decrypt packet failed: {0}")]
     Decrypt(#[from] DecryptError),
-    /// It was corrupted in transit.
+    /// The packet was corrupted in transit.
     #[error("Got invalid checksum for UDP packet: {actual:x}, {expected:x}")]
     Checksum {
         /// Checksum of the received data.
@@ -58,27 +59,27 @@ pub enum PacketError {
     /// A compressed part can't be decompressed.
     #[error("Failed to decompress payload: {0}")]
     Decompress(#[from] DecompressError),
-    /// The lengths of its messages are incomplete.
+    /// The length table of a compound is truncated.
     #[error("Failed to decode compound request: it is truncated")]
     Truncated,
-    /// It is empty.
+    /// The packet or message is empty.
     #[error("missing message type byte")]
     Empty,
-    /// It is nested too deeply.
+    /// Messages are nested too deeply.
     #[error("messages are nested more than {NESTED_DEPTH_MAX} levels deep")]
     TooDeep,
-    /// So many of its messages are missing.
+    /// A compound is missing this many messages.
     #[error("Compound request had {0} truncated messages")]
     Missing(usize),
-    /// One of its messages can't be decoded.
+    /// A message cannot be decoded.
     #[error(transparent)]
     Message(#[from] WireError),
-    /// It has more messages than a packet may have.
+    /// The packet contains too many messages.
     #[error("the packet has more than {MESSAGES_MAX} messages; dropping the rest")]
     TooMany,
 }
 
-/// A message is larger than a packet can be.
+/// A message exceeds the maximum packet size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a message of {0} bytes does not fit into a packet of at most {PACKET_BYTES_MAX}")]
 pub struct MessageTooLarge(pub usize);
@@ -91,7 +92,7 @@ pub struct PacketScratch {
 }
 
 impl PacketScratch {
-    /// Wipes what the last packet has left, as there may be keys in it, and frees large buffers.
+    /// Zeroizes the previous packet, which may contain encryption keys, and frees large buffers.
     pub fn wipe(&mut self) {
         for room in [&mut self.decrypted, &mut self.decompressed] {
             zeroize_bytes(room);
@@ -107,11 +108,11 @@ impl PacketScratch {
 pub struct Messages<'a> {
     /// Lengths of the remaining messages, two bytes each.
     lengths: &'a [u8],
-    /// These messages.
+    /// The bytes of the remaining messages.
     rest: &'a [u8],
     /// The packet contains a single message without a length.
     alone: bool,
-    /// Number of announced messages that are missing. The others are valid.
+    /// Number of messages that the header declares but the packet lacks. The preceding messages are valid.
     pub truncated: usize,
 }
 
@@ -147,32 +148,34 @@ impl<'a> Messages<'a> {
         })
     }
 
-    /// The messages in the order in which memberlist handles them. Pings and answers come first, in their order. The others wait in
-    /// lists there, of which the last message is handled first: one list for nodes that are alive, and a second one for the rest.
+    /// Iterates in memberlist's processing order. Pings, acks and nacks come first, in packet order. memberlist defers the rest
+    /// to two LIFO queues, so alive messages follow in reverse order, and then all remaining messages in reverse order.
     pub fn in_order(self) -> impl Iterator<Item = &'a [u8]> {
-        let is = |message: &[u8], turn: Turn| Turn::of(message) == turn;
+        let is = |message: &[u8], turn: Priority| Priority::of(message) == turn;
         let at_once = self
             .clone()
-            .filter(move |message| is(message, Turn::AtOnce));
+            .filter(move |message| is(message, Priority::AtOnce));
         let alive = self
             .clone()
             .rev()
-            .filter(move |message| is(message, Turn::Alive));
-        let rest = self.rev().filter(move |message| is(message, Turn::Rest));
+            .filter(move |message| is(message, Priority::Alive));
+        let rest = self
+            .rev()
+            .filter(move |message| is(message, Priority::Rest));
         at_once.chain(alive).chain(rest)
     }
 }
 
-/// When a message of a packet is handled.
+/// The processing priority of a message within a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Turn {
+enum Priority {
     AtOnce,
     Alive,
     Rest,
 }
 
-impl Turn {
-    /// Each message is asked three times, so this takes no search.
+impl Priority {
+    /// Called three times per message, so this must be cheap.
     fn of(message: &[u8]) -> Self {
         use MessageType::{Alive, Compound, Compress, Dead, Suspect, User};
         match message.first().copied().and_then(MessageType::from_byte) {
@@ -254,7 +257,7 @@ impl Nesting {
         let depth_left = depth_left.ok_or(PacketError::TooDeep)?;
         let messages = if compressed {
             let result = decompress(body, self.bytes_left, room, false);
-            // A failed decompression costs as much.
+            // A failed decompression is charged to the budget too.
             self.bytes_left = self.bytes_left.saturating_sub(room.len());
             result?;
             Messages::read(room)?
@@ -265,7 +268,7 @@ impl Nesting {
         Ok(Some(messages))
     }
 
-    /// Ends the handling of nested messages.
+    /// Leaves the current nesting level.
     pub const fn leave(&mut self) {
         self.depth_left += 1;
     }

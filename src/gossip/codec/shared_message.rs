@@ -7,7 +7,7 @@ use zeroize::zeroize_bytes;
 
 use super::message::MessageType;
 
-/// An encoded message. There may be a key in it, so the last owner wipes it.
+/// A reference-counted encoded message. The last owner zeroizes the bytes, which may contain an encryption key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SharedMessage(Arc<[u8]>);
 

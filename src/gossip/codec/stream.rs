@@ -1,12 +1,12 @@
 //! Streams: the layers of a TCP connection.
 //!
-//! Each end sends at most one message: a push/pull, a user message, a ping, an ack or an error. The layers around it
-//! are all optional: a label header (only from the end that opened the stream), encryption, and compression.
+//! Each end sends at most one message: a push/pull, a user message, a request or reply, a ping, an ack or an error. The
+//! surrounding layers are all optional: a label header (sent only by the initiator), encryption, and compression.
 //!
-//! [`StreamReader`] accepts received bytes in any split, and returns the message once it is complete, so an interrupted
-//! push/pull changes nothing. The memory it uses is bounded and follows the bytes received. It decrypts, decompresses
-//! and looks at the bytes in slices, so that no call takes long, however large the message is. A [`PushPull`] keeps the
-//! bytes and returns its nodes one by one, over as many turns as necessary.
+//! [`StreamReader`] accepts input in arbitrary chunks and returns the message only once it is complete, so an interrupted
+//! push/pull has no effect. Memory use is bounded and proportional to the bytes received. Decryption, decompression and scanning
+//! are incremental, so each call is short regardless of the message size. A [`PushPull`] keeps the raw bytes and decodes nodes
+//! lazily, over as many event loop iterations as necessary.
 //!
 //! Source: hashicorp/memberlist, `net.go` (`readStream`, `rawSendMsgStream`, `readRemoteState`, `readUserMsg`).
 
@@ -26,12 +26,12 @@ use super::packet::PACKET_BYTES_MAX;
 use crate::util::lossless;
 use crate::util::msgpack::frame::{Scanner, TooLong};
 
-/// Most bytes kept for a stream, also after decompression.
+/// Maximum number of bytes buffered for a stream, before or after decompression.
 pub const STREAM_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Bytes that are compressed in one call, which takes a fraction of a millisecond. Longer messages are compressed incrementally
 /// before they are sealed.
 pub const COMPRESSED_PER_CALL: usize = 16 * 1024;
-/// Number of bytes decrypted, decompressed or looked at in one call.
+/// Number of bytes decrypted, decompressed or scanned per call.
 pub const BYTES_PER_CALL: usize = 64 * 1024;
 /// Approximate size of the tables of an LZW decoder, in bytes.
 const DECODER_BYTES: usize = 64 * 1024;
@@ -41,22 +41,22 @@ const TRY_BYTES: usize = 512;
 pub const STATE_BYTES_MAX: usize = 20 * 1024 * 1024;
 /// Longest delegate's state that this node sends in a push/pull, in bytes.
 pub const USER_STATE_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Most bytes of nodes that this node sends in a push/pull. Together with the delegate's state this is less than the
-/// limit of an encrypted message.
+/// Maximum size of the node list in an outbound push/pull, in bytes. Together with the delegate's state, this stays below the
+/// limit for an encrypted message.
 pub const NODE_STATES_BYTES_MAX: usize = 11 * 1024 * 1024;
 const _: () =
     assert!(USER_STATE_BYTES_MAX + NODE_STATES_BYTES_MAX + NODE_BYTES_MAX <= STATE_BYTES_MAX);
-/// Most nodes in a push/pull (memberlist's `maxPushStateNodes`).
+/// Maximum number of nodes in a push/pull (memberlist's `maxPushStateNodes`).
 pub const NODES_MAX: u64 = 1024 * 1024;
-/// Longest node in a push/pull, in bytes. One that is longer than [valid ones](super::message::MESSAGE_BYTES_MAX) is skipped, so that
-/// it does not cost the others.
+/// Maximum size of a node entry in a push/pull, in bytes. A smaller entry that still exceeds the [valid
+/// size](super::message::MESSAGE_BYTES_MAX) is skipped without invalidating the other entries.
 pub const NODE_BYTES_MAX: usize = 64 * 1024;
 /// Longest request of the delegate, and longest reply, in bytes.
 pub const REQUEST_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// Length of the type and length before an encrypted message, in bytes.
+/// Size of the type and length prefix of an encrypted message, in bytes.
 const ENCRYPTED_HEADER_BYTES: usize = 5;
 
-/// The end of a stream that sends.
+/// The sending end of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StreamEnd {
     /// The end that opened the stream. It sends the label header.
@@ -68,34 +68,34 @@ pub enum StreamEnd {
 /// Why a stream failed.
 #[derive(Debug, thiserror::Error)]
 pub enum StreamError {
-    /// It belongs to another cluster, or its label header is invalid.
+    /// The stream belongs to another cluster, or its label header is invalid.
     #[error(transparent)]
     Label(#[from] LabelError),
-    /// It is encrypted, and this node has no keys.
+    /// The stream is encrypted, but this node has no keys.
     #[error("Remote state is encrypted and encryption is not configured")]
     Encrypted,
-    /// It is not encrypted, and this node has keys.
+    /// The stream is unencrypted, but this node requires encryption.
     #[error("Encryption is configured but remote state is not encrypted")]
     NotEncrypted,
-    /// It is encrypted with none of this node's keys.
+    /// The stream is encrypted with an unknown key.
     #[error(transparent)]
     Decrypt(#[from] DecryptError),
     /// A compressed part can't be decompressed.
     #[error(transparent)]
     Decompress(#[from] DecompressError),
-    /// It exceeds a limit, in bytes.
+    /// The message exceeds this limit, in bytes.
     #[error("remote state is larger than limit ({0})")]
     TooLarge(usize),
-    /// It announces this many nodes, which are too many.
+    /// The header declares this many nodes, which exceeds the limit.
     #[error("number of nodes in header ({0}) exceeds limit")]
     TooManyNodes(u64),
-    /// It ended within a message.
+    /// The stream ended in the middle of a message.
     #[error("the message is truncated")]
     Truncated,
-    /// It contains invalid, too large or too deeply nested MsgPack.
+    /// The MessagePack data is invalid, too large or too deeply nested.
     #[error(transparent)]
     Frame(#[from] TooLong),
-    /// It contains a message that can't be decoded or is not allowed on streams.
+    /// The message cannot be decoded or is not allowed on streams.
     #[error(transparent)]
     Message(#[from] WireError),
 }
@@ -116,60 +116,60 @@ pub enum StreamMessage {
         /// Name of the node to ping; empty for any.
         node: String,
     },
-    /// The answer to a ping.
+    /// The response to a ping.
     Ack {
         /// Sequence number of the ping.
         seq: u32,
-        /// What the delegate of a serfling node says of itself now.
+        /// The delegate's current challenge response, if the sender is a serfling node.
         payload: Vec<u8>,
     },
-    /// A readable error from the other end.
+    /// A human-readable error from the peer.
     Error(String),
 }
 
 /// Decodes what the other end of a stream sends.
 pub struct StreamReader {
     stage: Stage,
-    /// Received bytes, or what was in a layer.
+    /// The received bytes, or the contents of the layer that was last unwrapped.
     bytes: Vec<u8>,
     /// Position of the current layer or message, from its type byte on.
     start: usize,
-    /// End of the bytes that were looked at.
+    /// End of the bytes scanned so far.
     seen: usize,
     /// The current layer is complete, so no more bytes will be added to it.
     whole: bool,
     busy: bool,
-    /// The longest message, before and after decompression.
+    /// Maximum message size, before and after decompression.
     bytes_max: usize,
 }
 
 enum Stage {
     /// Reads the label header, if any.
     Label,
-    /// Reads the type byte that may announce encryption.
+    /// Reads the type byte that may indicate encryption.
     Outer,
     Decrypt(Box<Decryption>),
-    /// Reads the type byte that may announce compression.
+    /// Reads the type byte that may indicate compression.
     Inner,
     /// Reads a compressed message until it is complete.
     Compressed(Scanner),
     Decompress(Box<Decompression>),
     /// Reads the first object of a message until it is complete.
     Head(Scanner),
-    /// Reads the nodes of a push/pull, of which so many are missing.
+    /// Reads the nodes of a push/pull. Holds the number of nodes remaining.
     Nodes(PushPull, u64, Scanner),
     /// Reads the delegate's state up to this position.
     UserState(PushPull, usize),
-    /// Reads a user message from its start to its end.
+    /// Reads the user message between these two offsets.
     User(usize, usize),
     /// The message was returned.
     Done,
 }
 
-/// What follows.
+/// The result of one decoding step.
 enum Step {
     Next(Stage),
-    /// The same with the next slice. The last one took as long as so many bytes.
+    /// Repeat the stage with the next slice. Holds the cost of the last slice, in bytes.
     Again(usize),
     /// More bytes are needed.
     Wait,
@@ -227,7 +227,7 @@ impl StreamReader {
         if !self.whole {
             self.bytes.extend_from_slice(bytes);
         }
-        self.look_further();
+        self.extend_scan_window();
         let mut budget = BYTES_PER_CALL;
         self.busy = loop {
             match self.step(envelope)? {
@@ -241,7 +241,7 @@ impl StreamReader {
                 }
                 Step::Wait => break false,
                 Step::Done(message) => {
-                    // There may be a key in a user message.
+                    // A user message may contain an encryption key.
                     zeroize_bytes(&mut self.bytes);
                     (self.stage, self.bytes, self.busy) = (Stage::Done, Vec::new(), false);
                     return Ok(Some(message));
@@ -251,14 +251,14 @@ impl StreamReader {
         Ok(None)
     }
 
-    /// Allows to look at another slice.
-    fn look_further(&mut self) {
+    /// Extends the scan window by one slice.
+    fn extend_scan_window(&mut self) {
         let seen = self.seen.max(self.start) + BYTES_PER_CALL;
         self.seen = seen.min(self.bytes.len());
     }
 
     fn step(&mut self, envelope: &Envelope) -> Result<Step, StreamError> {
-        // What followed a layer was cut off.
+        // Unwrapping a layer may have truncated the buffer.
         self.seen = self.seen.min(self.bytes.len());
         let seen = self.bytes.get(self.start..self.seen).unwrap_or_default();
         let Some(&kind) = seen.first() else {
@@ -284,7 +284,7 @@ impl StreamReader {
                 };
                 self.bytes.truncate(self.start + text.end);
                 self.start += text.start;
-                self.look_further();
+                self.extend_scan_window();
                 Ok(Step::Next(Stage::Inner))
             }
             Stage::Inner if kind == MessageType::Compress as u8 => {
@@ -319,7 +319,7 @@ impl StreamReader {
         let body = self.start + 1;
         if let Stage::Compressed(scanner) = &mut self.stage {
             let first = self.bytes.get(body);
-            // It is a map with up to 15 fields: two, and perhaps unknown ones.
+            // Expect a fixmap: the two known fields, and possibly unknown fields.
             if first.is_some_and(|first| !(0x80..=0x8f).contains(first)) {
                 return Err(WireError::Type(kind).into());
             }
@@ -341,8 +341,8 @@ impl StreamReader {
         }
         self.bytes = std::mem::take(&mut unpacking.out);
         (self.start, self.seen) = (0, 0);
-        self.look_further();
-        // Repeated compression is rejected like any type that is not allowed here.
+        self.extend_scan_window();
+        // Nested compression is rejected like any other disallowed type.
         begin_message(self.bytes.first().copied().unwrap_or_default())
     }
 
@@ -383,7 +383,7 @@ impl StreamReader {
         }
     }
 
-    /// Reads the first object of a message, which ends there.
+    /// Decodes the first object of a message, which ends at `end`.
     fn read_head(&self, kind: u8, end: usize) -> Result<Step, StreamError> {
         let message = self.bytes.get(self.start..end).unwrap_or_default();
         let head = message.get(1..).unwrap_or_default();
@@ -411,7 +411,7 @@ impl StreamReader {
             }
             Some(kind @ MessageType::User) => {
                 let header: UserHeader = fields(kind, head)?;
-                // As long as one in a packet can be. Serf itself sends none over streams.
+                // The same limit as in a packet. Serf itself never sends user messages over streams.
                 let length = length(header.len, PACKET_BYTES_MAX)?;
                 Step::Next(Stage::User(end, end + length))
             }
@@ -466,27 +466,27 @@ fn begin_message(kind: u8) -> Result<Step, StreamError> {
     }
 }
 
-/// Checks an announced length against a limit.
+/// Checks a declared length against a limit.
 fn length(announced: u64, bytes_max: usize) -> Result<usize, StreamError> {
     let length = usize::try_from(announced).ok();
     let length = length.filter(|&length| length <= bytes_max);
     length.ok_or(StreamError::TooLarge(bytes_max))
 }
 
-/// The additional data covered by the tag of an encrypted message.
+/// The associated data of an encrypted message.
 fn covered(header: [u8; ENCRYPTED_HEADER_BYTES], envelope: &Envelope) -> Vec<u8> {
     [&header[..], envelope.config.label.as_str().as_bytes()].concat()
 }
 
-/// The full state of a node: keeps the bytes, and decodes its nodes one by one.
+/// The full state of a peer. Holds the raw bytes and decodes nodes lazily.
 #[derive(Debug, Default)]
 pub struct PushPull {
-    /// The header, which was decoded, then the nodes, then the delegate's state.
+    /// The already decoded header, followed by the nodes and the delegate's state.
     bytes: Vec<u8>,
     join: bool,
     /// The extension records of the header.
     records: Option<Vec<u8>>,
-    /// The position of the first node, and their number.
+    /// The offset of the first node, and the node count.
     nodes: (usize, u64),
     nodes_left: u64,
     nodes_at: usize,
@@ -495,7 +495,7 @@ pub struct PushPull {
 }
 
 impl PushPull {
-    /// Whether it is part of a join; otherwise it is a periodic one.
+    /// Whether the push/pull is part of a join rather than periodic anti-entropy.
     pub const fn is_join(&self) -> bool {
         self.join
     }
@@ -516,7 +516,7 @@ impl PushPull {
         self.bytes.len()
     }
 
-    /// Returns the next node. If one can't be decoded, those after it still can.
+    /// Returns the next node. A malformed node does not affect the following nodes.
     pub fn next_node(&mut self) -> Option<Result<Claim<'_>, WireError>> {
         self.nodes_left = self.nodes_left.checked_sub(1)?;
         let node;
@@ -529,18 +529,18 @@ impl PushPull {
         self.nodes_left == self.nodes.1
     }
 
-    /// Has [`Self::next_node`] begin with the first node again.
+    /// Resets [`Self::next_node`] to the first node.
     pub const fn rewind(&mut self) {
         (self.nodes_at, self.nodes_left) = self.nodes;
     }
 
-    /// All remaining nodes, without taking them.
+    /// Iterates over the remaining nodes without consuming them.
     #[cfg(any(test, feature = "internals"))]
     pub fn nodes(&self) -> impl Iterator<Item = Result<Claim<'_>, WireError>> {
         self.nodes_within(usize::MAX)
     }
 
-    /// The remaining nodes that end within the next `bytes` bytes, without taking them.
+    /// Iterates over the nodes within the next `bytes` bytes without consuming them.
     pub fn nodes_within(&self, bytes: usize) -> impl Iterator<Item = Result<Claim<'_>, WireError>> {
         let mut at = self.nodes_at;
         let end = self.user_at.min(at.saturating_add(bytes));
@@ -551,7 +551,7 @@ impl PushPull {
         })
     }
 
-    /// Whether a node of this name is listed. Only its bytes are looked for, as it takes long to decode thousands of nodes.
+    /// Whether a node with this name is listed. Searches for the encoded name, because decoding thousands of nodes is slow.
     pub fn lists(&self, name: &str) -> bool {
         let name = lossless::to_bytes(name);
         let head = name.len() as u8 | if name.len() < 32 { 0xa0 } else { 0 };
@@ -565,7 +565,7 @@ impl PushPull {
         self.bytes.get(self.user_at..).unwrap_or_default()
     }
 
-    /// The delegate's state, in the same memory.
+    /// Extracts the delegate's state, reusing the allocation.
     #[must_use]
     pub fn into_user_state(mut self) -> Vec<u8> {
         self.bytes.drain(..self.user_at);
@@ -578,7 +578,7 @@ impl PushPull {
     }
 }
 
-/// The first node in this range, and where it ends.
+/// Decodes the first node in `range`, and also returns its end offset.
 fn node_at(bytes: &[u8], range: Range<usize>) -> Option<(Result<Claim<'_>, WireError>, usize)> {
     let (start, end) = (range.start, range.end);
     if let Some((claim, rest)) = bytes.get(range.clone()).and_then(Claim::read_usual) {
@@ -609,7 +609,7 @@ pub fn encode_extended_push_pull<'a>(
     user_state: &[u8],
     out: &mut Vec<u8>,
 ) {
-    // Most nodes take less than 128 bytes, and a list that grows is copied again and again.
+    // Preallocate to avoid repeated copying. Most nodes take less than 128 bytes.
     let (_, most) = nodes.size_hint();
     let room = most.unwrap_or_default().saturating_mul(128);
     let mut encoded = Vec::with_capacity(room.min(NODE_STATES_BYTES_MAX));
@@ -669,7 +669,7 @@ impl Envelope {
             return out;
         };
         let version = self.config.encryption;
-        // Lengths above u32 are far above what the other end accepts.
+        // Peers reject messages long before the length overflows a `u32`.
         let length = version.encrypted_len(message.len()) as u32;
         let mut header = [MessageType::Encrypt as u8, 0, 0, 0, 0];
         header[1..].copy_from_slice(&length.to_be_bytes());
@@ -678,7 +678,7 @@ impl Envelope {
         out
     }
 
-    /// The message as it is sent on streams: compressed, if that is configured, makes it smaller and is not done yet.
+    /// Compresses a message for a stream if compression is enabled, has not been applied yet, and reduces the size.
     pub(in crate::gossip) fn compressed<'m>(
         &self,
         message: impl Into<Cow<'m, [u8]>>,

@@ -1,12 +1,15 @@
-//! What this node remembers of its members' troubles: probes that needed help, suspicions, failures and returns, other
-//! addresses, and of its own: delays, and times when nobody answered it. `serfling why` collects it from all members.
+//! A bounded history of failure detection, which `serfling why` collects from all members.
 //!
-//! The [`Journal`] owns the notes, by member and in the order of time, within a limit in bytes. The code that sees something adds a [`Note`]; the
-//! journal knows no protocol and reads no clock.
+//! The journal records degraded probes, suspicions, failures, returns and address changes of members, as well as this node's own
+//! stalls and periods of isolation. Components add a [`Note`] for each observation. The [`Journal`] stores the notes per member
+//! in chronological order, and has no protocol logic and no clock.
 //!
-//! Invariants: a note that repeats a recent one about the same member only counts, and while the member is gone, one that repeats any
-//! since then, so a failure stays known until the next one; no member has more than its share of notes; members that never answered this
-//! node, which any machine can invent, push out no other notes.
+//! Invariants:
+//!
+//! - A duplicate of a recent note only increments a counter. While a member has failed or left, this applies to notes of any
+//!   age, so the cause of a failure is kept until the next failure.
+//! - The number of notes per member is bounded.
+//! - Notes about unverified members, which may be spoofed, never evict other notes.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -16,43 +19,43 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::NodeName;
 
-/// Most memory for notes, in bytes.
+/// Memory limit for all notes, in bytes.
 const BYTES_MAX: usize = 64 * 1024;
-/// Most notes about one member.
+/// Maximum number of notes per member.
 pub const NOTES_PER_MEMBER: usize = 48;
-/// Packets of at least this size may be lost for their size, in bytes.
+/// Size in bytes from which packet loss may be caused by an MTU problem.
 pub const LARGE_BYTES: u32 = 400;
-/// A note that repeats one about the same member only counts if that is not older than this, or if the member is gone.
+/// The window in which duplicate notes are coalesced. There is no limit for a member that has failed or left.
 const REPEATED_WITHIN: Duration = Duration::from_secs(60);
-/// Troubles that are no further apart belong together.
+/// Problems within this interval of each other are considered correlated.
 pub const TOGETHER: Duration = Duration::from_secs(30);
 
-/// How far an attempt to reach a node over TCP came.
+/// The outcome of an attempt to reach a node over TCP.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Tcp {
-    /// There was none, or it has not ended.
+    /// No attempt was made, or the attempt is still in progress.
     #[default]
     #[serde(rename = "n")]
     Untried,
-    /// The node answered.
+    /// The node responded.
     #[serde(rename = "a")]
     Answered,
-    /// The machine refused the connection: no program listens there.
+    /// The host refused the connection, so no process is listening.
     #[serde(rename = "r")]
     Refused,
-    /// There was no connection.
+    /// The connection could not be established.
     #[serde(rename = "c")]
     NoConnection,
-    /// The machine accepted the connection, but nothing came.
+    /// The host accepted the connection but sent no data.
     #[serde(rename = "m")]
     Mute,
-    /// The other side closed the connection without an answer.
+    /// The peer closed the connection without responding.
     #[serde(rename = "e")]
     Closed,
-    /// The answer can't be read, because its key or label is another.
+    /// The response uses a different encryption key or label.
     #[serde(rename = "k")]
     OtherKey,
-    /// The node answered that it refuses this one.
+    /// The node responded with an error.
     #[serde(rename = "x")]
     Refuses,
 }
@@ -82,16 +85,16 @@ impl Tcp {
     }
 }
 
-/// How a probe was answered in the end.
+/// How a probe was eventually acked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
-    /// Not at all.
+pub enum AckPath {
+    /// No ack arrived.
     #[serde(rename = "n")]
     None,
-    /// By packet, but late.
+    /// Over UDP, after the timeout.
     #[serde(rename = "l")]
     Late,
-    /// By packet, through another member.
+    /// Over UDP, through an indirect probe.
     #[serde(rename = "r")]
     Relayed,
     /// Over TCP only.
@@ -99,85 +102,85 @@ pub enum Answer {
     Tcp,
 }
 
-/// A probe that was not answered in time by packet.
+/// A probe that received no direct UDP ack within the timeout.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HardProbe {
-    /// How it was answered.
-    pub answer: Answer,
-    /// How far the ping over TCP came.
+pub struct DegradedProbe {
+    /// How the probe was eventually acked.
+    pub answer: AckPath,
+    /// The outcome of the TCP ping.
     pub tcp: Tcp,
-    /// The members that were asked to ping the node too.
+    /// The members that were asked for an indirect probe.
     pub relays: Vec<Box<str>>,
-    /// Size of the packet with the ping, in bytes; 0 if it could not be sent.
+    /// Size of the packet that carried the ping, in bytes; 0 if sending failed.
     pub packet_bytes: u32,
 }
 
-impl HardProbe {
-    /// Whether the packet may have been lost for its size.
+impl DegradedProbe {
+    /// Whether the packet is large enough for an MTU problem to explain the loss.
     pub const fn is_large(&self) -> bool {
         self.packet_bytes >= LARGE_BYTES
     }
 }
 
-/// Something that this node has seen of a member, or of itself.
+/// An observation about a member or about the local node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Note {
-    /// This node's probe of it was hard.
+    /// A probe of the member needed the fallback.
     #[serde(rename = "p")]
-    Probed(Box<HardProbe>),
-    /// A probe was answered directly again. The packet with the ping had this size in bytes.
+    Probed(Box<DegradedProbe>),
+    /// A probe was acked directly again. Holds the size of the ping's packet in bytes.
     #[serde(rename = "d")]
     Direct(u32),
-    /// A push/pull with it, or a look whether it is back, failed.
+    /// A push/pull with the member failed.
     #[serde(rename = "x")]
     Stream(Tcp),
-    /// The named node suspects it, and its ping over TCP came so far.
+    /// The named node suspects the member. Also holds the outcome of that node's TCP ping.
     #[serde(rename = "s")]
     Suspected(Box<str>, Tcp),
-    /// It has refuted that.
+    /// The member refuted a suspicion.
     #[serde(rename = "f")]
     Refuted,
-    /// It failed, as the named node says.
+    /// The member failed, according to the named node.
     #[serde(rename = "F")]
     Failed(Option<Box<str>>),
-    /// It left.
+    /// The member left.
     #[serde(rename = "L")]
     Left,
-    /// It was removed by a command at some member.
+    /// The member was removed by a command on some node.
     #[serde(rename = "R")]
     Removed,
-    /// A command at this node removed it.
+    /// The member was removed by a command on this node.
     #[serde(rename = "C")]
     RemovedHere,
-    /// It is back.
+    /// The member returned.
     #[serde(rename = "B")]
     Returned,
-    /// It said that it has joined, when it had been a member for so many milliseconds: it joined anew, or the message took long.
+    /// A join intent arrived after the node had been a member for this many milliseconds: the node rejoined, or the message was
+    /// delayed.
     #[serde(rename = "J")]
     Joined(u32),
-    /// It has moved from the first address to the second.
+    /// The member moved from the first address to the second.
     #[serde(rename = "M")]
     Moved(Box<(SocketAddr, SocketAddr)>),
-    /// Nodes at both addresses claim its name.
+    /// Nodes at both addresses claim the member's name.
     #[serde(rename = "N")]
     Claimed(Box<(SocketAddr, SocketAddr)>),
-    /// It does not answer, but pings this node from this address.
+    /// The member does not ack, but pings this node from this address.
     #[serde(rename = "h")]
     Heard(IpAddr),
-    /// Pings for it arrive at this node, which has its address.
+    /// Pings for the member arrive at this node, which has taken over the address.
     #[serde(rename = "w")]
     Mistaken,
-    /// This node was held up for so many milliseconds.
+    /// This node stalled for this many milliseconds.
     #[serde(rename = "l")]
     Late(u32),
-    /// Nobody answered this node, neither the member that it probed nor those that were to help. Tells whether pings arrived
-    /// meanwhile.
+    /// Neither the probe target nor any relay responded to this node. Holds whether pings arrived in the meantime.
     #[serde(rename = "q")]
     Unanswered(bool),
 }
 
 impl Note {
-    /// Whether the node has joined, left or moved. What was noted before belongs to another story.
+    /// Whether the note is a membership change. Earlier notes belong to a different incident.
     pub const fn is_change(&self) -> bool {
         matches!(
             self,
@@ -185,17 +188,17 @@ impl Note {
         )
     }
 
-    /// Whether the member is gone since.
+    /// Whether the note records a failure, leave or removal.
     const fn is_end(&self) -> bool {
         matches!(self, Self::Failed(_) | Self::Left | Self::Removed)
     }
 
-    /// Whether this node, or another one, got no proper answer from the member.
-    const fn is_hard(&self) -> bool {
+    /// Whether the note records a degraded probe or a failure.
+    const fn is_degraded(&self) -> bool {
         matches!(self, Self::Probed(_) | Self::Failed(_))
     }
 
-    /// Whether something was wrong. All other notes tell that it was well again.
+    /// Whether the note records a problem rather than a recovery.
     pub const fn is_trouble(&self) -> bool {
         !matches!(
             self,
@@ -203,7 +206,7 @@ impl Note {
         )
     }
 
-    /// Takes in a newer note that says the same. Returns whether it does.
+    /// Merges a newer note into this note if they are equivalent. Returns whether the notes were merged.
     fn absorb(&mut self, newer: &Self) -> bool {
         match (self, newer) {
             (Self::Probed(probe), Self::Probed(newer))
@@ -227,13 +230,13 @@ impl Note {
         }
     }
 
-    /// Memory besides the note itself, in bytes.
+    /// Heap usage in bytes.
     fn held(&self) -> usize {
         match self {
             Self::Probed(probe) => {
                 let names = probe.relays.iter();
                 let names = names.map(|name| size_of::<Box<str>>() + name.len());
-                size_of::<HardProbe>() + names.sum::<usize>()
+                size_of::<DegradedProbe>() + names.sum::<usize>()
             }
             Self::Suspected(name, _) | Self::Failed(Some(name)) => name.len(),
             Self::Moved(_) | Self::Claimed(_) => size_of::<(SocketAddr, SocketAddr)>(),
@@ -242,18 +245,18 @@ impl Note {
     }
 }
 
-/// A note, and when it was made.
+/// A note with its timestamps and repeat count.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// The member that it is about.
+    /// The member that the note describes.
     pub about: NodeName,
-    /// When it was seen first.
+    /// Time of the first occurrence.
     pub first: Instant,
-    /// When it was seen last.
+    /// Time of the latest occurrence.
     pub last: Instant,
-    /// How often it was seen.
+    /// Number of occurrences.
     pub count: u32,
-    /// What was seen.
+    /// The observation.
     pub note: Note,
 }
 
@@ -263,24 +266,24 @@ impl Entry {
     }
 }
 
-/// The notes of a node.
+/// The notes that this node has recorded.
 #[derive(Debug, Default)]
 pub struct Journal {
     /// The notes about each member, the oldest first.
     entries: HashMap<NodeName, VecDeque<Entry>>,
-    /// Whose oldest note goes next when there is no room. A member is here once for each of its notes.
+    /// The eviction queue. A member appears once per note, and loses its oldest note on reaching the front.
     turns: VecDeque<NodeName>,
-    /// When each member was last in trouble, in order.
+    /// The time of each member's latest degraded probe or failure, sorted.
     hard: VecDeque<Instant>,
     /// Memory of all entries, in bytes.
     held: usize,
 }
 
 impl Journal {
-    /// Adds a note. If there is no room, it replaces the oldest notes, but only if the member `is_verified`: it has answered
-    /// this node before.
+    /// Adds a note. If the journal is full, a note about a verified member evicts the oldest notes, and any other note is
+    /// dropped.
     pub(crate) fn add(&mut self, now: Instant, about: &NodeName, is_verified: bool, note: Note) {
-        let hard_before = self.latest_hard(about);
+        let hard_before = self.latest_degraded(about);
         let is_gone = self.is_gone(about);
         let known = self.entries.get_mut(about).into_iter().flatten().rev();
         let mut known = known.take_while(|entry| !entry.note.is_change());
@@ -293,7 +296,7 @@ impl Journal {
         if let Some((before, entry)) = repeated {
             (entry.last, entry.count) = (now, entry.count.saturating_add(1));
             self.held = self.held - before + entry.held();
-            self.note_hard(about, hard_before);
+            self.update_degraded(about, hard_before);
             return;
         }
         let entry = Entry {
@@ -309,7 +312,7 @@ impl Journal {
         }
         let is_full = |entries: &VecDeque<Entry>| entries.len() >= NOTES_PER_MEMBER;
         if self.entries.get(about).is_some_and(is_full) {
-            // The new note gets its turn.
+            // The new note inherits the slot in the eviction queue.
             self.remove_oldest(about);
         } else {
             self.turns.push_back(about.clone());
@@ -320,16 +323,16 @@ impl Journal {
             self.remove_oldest(&next);
         }
         self.held += entry.held();
-        let hard_before = self.latest_hard(about);
-        // Most members have a single note, and an empty list would get room for four.
+        let hard_before = self.latest_degraded(about);
+        // Most members have a single note, and the default growth would allocate four.
         let entries = self.entries.entry(about.clone());
         let entries = entries.or_insert_with(|| VecDeque::with_capacity(1));
         entries.push_back(entry);
-        self.note_hard(about, hard_before);
+        self.update_degraded(about, hard_before);
     }
 
     fn remove_oldest(&mut self, about: &NodeName) {
-        let hard_before = self.latest_hard(about);
+        let hard_before = self.latest_degraded(about);
         let Some(entries) = self.entries.get_mut(about) else {
             return;
         };
@@ -337,18 +340,18 @@ impl Journal {
         if entries.is_empty() {
             self.entries.remove(about);
         }
-        self.note_hard(about, hard_before);
+        self.update_degraded(about, hard_before);
     }
 
-    /// When a member was last in trouble: it did not answer a probe as it should, or failed.
-    pub fn latest_hard(&self, about: &str) -> Option<Instant> {
-        let hard = self.about(about).filter(|entry| entry.note.is_hard());
+    /// The time of a member's latest degraded probe or failure.
+    pub fn latest_degraded(&self, about: &str) -> Option<Instant> {
+        let hard = self.about(about).filter(|entry| entry.note.is_degraded());
         hard.map(|entry| entry.last).max()
     }
 
-    /// Notes when a member was last in trouble, after its notes have changed.
-    fn note_hard(&mut self, about: &str, before: Option<Instant>) {
-        let after = self.latest_hard(about);
+    /// Updates `hard` after a member's notes have changed.
+    fn update_degraded(&mut self, about: &str, before: Option<Instant>) {
+        let after = self.latest_degraded(about);
         if before == after {
             return;
         }
@@ -363,7 +366,7 @@ impl Journal {
         }
     }
 
-    /// Whether a member is gone, as far as this node remembers.
+    /// Whether the latest recorded change of a member is a failure, leave or removal.
     pub fn is_gone(&self, name: &str) -> bool {
         let mut changes = self
             .about(name)
@@ -377,18 +380,18 @@ impl Journal {
         self.entries.get(name).into_iter().flatten()
     }
 
-    /// Number of other members that were last in trouble at about this time.
-    pub fn others_hard(&self, name: &str, at: Instant) -> usize {
+    /// Number of other members whose latest degraded probe or failure was close to `at`.
+    pub fn others_degraded(&self, name: &str, at: Instant) -> usize {
         let until = at + TOGETHER;
         let is_before = |other: Instant| other + TOGETHER < at;
         let end = self.hard.partition_point(|other| *other <= until);
         let count = end - self.hard.partition_point(|other| is_before(*other));
-        let own = self.latest_hard(name);
+        let own = self.latest_degraded(name);
         let is_counted = own.is_some_and(|own| own <= until && !is_before(own));
         count - usize::from(is_counted)
     }
 
-    /// Memory in bytes.
+    /// Memory usage in bytes.
     pub const fn held(&self) -> usize {
         self.held
     }
@@ -398,8 +401,8 @@ impl Journal {
 mod tests {
     use super::*;
 
-    fn probed(answer: Answer, packet_bytes: u32) -> Note {
-        Note::Probed(Box::new(HardProbe {
+    fn probed(answer: AckPath, packet_bytes: u32) -> Note {
+        Note::Probed(Box::new(DegradedProbe {
             answer,
             tcp: Tcp::Refused,
             relays: vec!["n4".into()],
@@ -412,25 +415,25 @@ mod tests {
     }
 
     #[test]
-    fn repeated_notes_only_count() {
+    fn duplicate_notes_are_coalesced() {
         let (mut journal, mut now) = (Journal::default(), Instant::now());
         let [n2, n3]: [NodeName; 2] = ["n2".into(), "n3".into()];
         for bytes in [90, 1200, 80] {
             now += Duration::from_secs(1);
-            journal.add(now, &n3, true, probed(Answer::Relayed, bytes));
+            journal.add(now, &n3, true, probed(AckPath::Relayed, bytes));
             journal.add(now, &n3, true, Note::Direct(bytes));
-            journal.add(now, &n2, true, probed(Answer::None, bytes));
+            journal.add(now, &n2, true, probed(AckPath::None, bytes));
         }
-        // A large packet that gets lost says nothing about small ones.
+        // Losses of large and small packets are recorded separately.
         assert_eq!(counts(&journal, "n3"), [2, 3, 1]);
         let notes: Vec<_> = journal.about("n3").map(|entry| &entry.note).collect();
-        let [small, large] = [80, 1200].map(|bytes| probed(Answer::Relayed, bytes));
+        let [small, large] = [80, 1200].map(|bytes| probed(AckPath::Relayed, bytes));
         assert_eq!(notes, [&small, &Note::Direct(1200), &large]);
-        assert_eq!(journal.others_hard("n3", now), 1);
+        assert_eq!(journal.others_degraded("n3", now), 1);
         for far in [now + 2 * TOGETHER, now.checked_sub(2 * TOGETHER).unwrap()] {
-            assert_eq!(journal.others_hard("n3", far), 0);
+            assert_eq!(journal.others_degraded("n3", far), 0);
         }
-        // After a change, and after some time, the same is news.
+        // After a membership change or the coalescing window, a duplicate gets a new entry.
         journal.add(now, &n3, true, Note::Returned);
         journal.add(now, &n3, true, Note::Direct(1));
         journal.add(now + 2 * REPEATED_WITHIN, &n3, true, Note::Direct(1));
@@ -440,10 +443,10 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_is_remembered_until_the_next() {
+    fn failure_is_kept_until_next_failure() {
         let (mut journal, mut now) = (Journal::default(), Instant::now());
         let n3: NodeName = "n3".into();
-        journal.add(now, &n3, true, probed(Answer::None, 80));
+        journal.add(now, &n3, true, probed(AckPath::None, 80));
         journal.add(now, &n3, true, Note::Failed(None));
         for _ in 0..1000 {
             now += 2 * REPEATED_WITHIN;
@@ -457,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn no_member_takes_the_room_of_all_and_invented_ones_take_none() {
+    fn flapping_and_spoofed_members_evict_no_other_notes() {
         let (mut journal, now) = (Journal::default(), Instant::now());
         let quiet: NodeName = "quiet".into();
         journal.add(now, &quiet, true, Note::Left);

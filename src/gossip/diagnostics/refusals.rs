@@ -1,37 +1,37 @@
-//! Counts refused packets and streams by sender address and reason.
+//! Counts rejected packets and streams by source address and reason.
 //!
-//! Any machine can send packets from forged addresses, so only a few pairs are kept. A new one replaces the one with the
-//! lowest count, whose count is added to the remainder. Frequent ones therefore stay visible.
+//! Source addresses can be spoofed, so the table is bounded. A new entry evicts the entry with the lowest count, and that count
+//! is added to a remainder. Heavy hitters therefore stay visible.
 
 use std::net::{IpAddr, SocketAddr};
 
 use crate::gossip::codec::stream::StreamError;
 
-/// Most pairs of address and reason that are counted separately.
+/// Maximum number of entries that are counted separately.
 const ENTRIES_MAX: usize = 32;
 
-/// What was refused: a packet or a message in one, or a stream.
+/// Transport labels. `PACKET` also covers individual messages within a packet.
 pub(crate) const PACKET: &str = "packet";
 pub(crate) const STREAM: &str = "stream";
 
-/// Why it was refused.
+/// Why a packet or stream was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reason {
-    /// Its sender is in no allowed network, or takes this node for one of another cluster.
+    /// The sender is outside the allowed networks, or mistakes this node for a node of another cluster.
     NotAllowed,
-    /// Its label is another cluster's.
+    /// The label belongs to a different cluster.
     Label,
-    /// Its encryption does not match: it has none, a key that this node lacks, or this node has no keys.
+    /// Encryption mismatch: the input is unencrypted, uses an unknown key, or this node has no keys.
     Decrypt,
-    /// It was corrupted in transit.
+    /// The packet was corrupted in transit.
     Checksum,
-    /// It can't be decoded.
+    /// The input cannot be decoded.
     Malformed,
-    /// It exceeds a size limit.
+    /// The input exceeds a size limit.
     TooLarge,
-    /// Too many at once.
+    /// A concurrency or memory limit was reached.
     TooMany,
-    /// It timed out or ended early.
+    /// The stream timed out or was closed early.
     Unfinished,
 }
 
@@ -50,7 +50,7 @@ impl Reason {
         }
     }
 
-    /// Why a stream with this error was refused.
+    /// Classifies a stream error.
     pub(crate) const fn of(error: &StreamError) -> Self {
         match error {
             StreamError::Label(_) => Self::Label,
@@ -69,7 +69,7 @@ impl Reason {
 /// The sender, `packet` or `stream`, and the reason.
 type Refused = (IpAddr, &'static str, &'static str);
 
-/// Counts of refused packets and streams.
+/// Counts of rejected packets and streams.
 #[derive(Debug, Default)]
 pub struct Refusals {
     entries: Vec<(Refused, u64)>,
@@ -77,7 +77,7 @@ pub struct Refusals {
 }
 
 impl Refusals {
-    /// Counts a refused packet or stream.
+    /// Counts a rejected packet or stream.
     pub(crate) fn add(&mut self, from: SocketAddr, transport: &'static str, reason: Reason) {
         let what = (from.ip().to_canonical(), transport, reason.as_str());
         let known = self.entries.iter_mut().find(|(known, _)| *known == what);
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn sources_and_reasons_are_told_apart() {
+    fn counts_are_kept_per_source_and_reason() {
         let mut refusals = Refusals::default();
         let [a, b] = [1, 2].map(|last| SocketAddr::from(([10, 0, 0, last], 7946)));
         refusals.add(a, PACKET, Reason::Decrypt);
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn invented_sources_do_not_hide_the_one_that_sends_most() {
+    fn spoofed_sources_do_not_evict_heavy_hitter() {
         let mut refusals = Refusals::default();
         let loud = SocketAddr::from(([10, 0, 0, 1], 7946));
         for number in 0..10_000u32 {

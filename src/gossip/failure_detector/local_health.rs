@@ -1,16 +1,16 @@
-//! This node's health score: a node with problems of its own waits longer before it suspects others.
+//! Lifeguard's local health multiplier: an unhealthy node waits longer before suspecting other members.
 //!
-//! The score rises with failed probes without nacks, with claims that this node had to refute, and when the event loop is late.
-//! It falls with each answered probe. Source: hashicorp/memberlist, `awareness.go`.
+//! The score rises when a failed probe lacks nacks, when this node has to refute a claim, and when the event loop lags. Each
+//! successful probe lowers the score. Source: hashicorp/memberlist, `awareness.go`.
 
 use std::time::Duration;
 
-/// The score.
+/// The local health score.
 #[derive(Debug, Clone)]
 pub(crate) struct Awareness {
     /// 0 for a healthy node.
     pub(crate) score: u32,
-    /// The score stays below this.
+    /// Exclusive upper bound of the score.
     limit: u32,
 }
 
@@ -20,7 +20,7 @@ impl Awareness {
         Self { score: 0, limit }
     }
 
-    /// Raises the score by `by`, because of a problem that is probably this node's own.
+    /// Raises the score by `by` after a problem that is probably local.
     pub(crate) fn worsen(&mut self, by: u32) {
         let highest = self.limit.saturating_sub(1);
         self.score = self.score.saturating_add(by).min(highest);
@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_score_stays_within_its_bounds_and_stretches_times() {
+    fn health_score_is_bounded_and_scales_timeouts() {
         let mut awareness = Awareness::new(8);
         awareness.improve();
         assert_eq!(awareness.score, 0);

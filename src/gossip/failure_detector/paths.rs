@@ -8,18 +8,18 @@ use std::net::SocketAddr;
 
 use crate::model::NodeName;
 
-/// This many nodes in a row that answer over TCP only mean that the problem is at this node.
-const IN_A_ROW: u32 = 2;
+/// Number of consecutive TCP-only probes that indicate a local UDP problem.
+const TCP_ONLY_THRESHOLD: u32 = 2;
 
 /// This many consecutive relayed acks indicate a blocked path rather than random packet loss.
 const DETOURS: u8 = 3;
 
-/// How the last probe of a node was answered.
+/// How the latest probe of a member was acked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Packets {
-    /// By packet.
+    /// Directly over UDP.
     Arrive,
-    /// By packet, but only through another node.
+    /// Over UDP, but only through an indirect probe.
     Detour,
     /// Over TCP only.
     Lost,
@@ -29,32 +29,31 @@ pub(crate) enum Packets {
 struct Path {
     name: NodeName,
     packets: Packets,
-    /// Number of probes in a row that were answered through another node.
+    /// Number of consecutive probes that were acked indirectly.
     detours: u8,
-    /// A packet came from the node since, so the other direction works.
+    /// Whether a packet has arrived from the member since, which shows that the reverse path works.
     heard: bool,
-    /// No stream could be opened.
+    /// Whether the latest push/pull got no response.
     no_streams: bool,
 }
 
-/// The half-broken paths from this node to others. Only active members have an entry, so there are never more entries
-/// than members.
+/// The partially broken paths from this node. Only live members have entries, which bounds the table.
 #[derive(Debug, Default)]
 pub(crate) struct Paths {
     broken: HashMap<SocketAddr, Path>,
-    /// Number of nodes in a row that answered over TCP only.
+    /// Number of consecutive probes that were acked over TCP only.
     in_a_row: u32,
 }
 
 impl Paths {
-    /// Handles the answer to a probe. Returns how packets to this address fared before.
+    /// Records how a probe was acked. Returns the previous UDP status of the path.
     pub(crate) fn handle_probe(
         &mut self,
         name: &NodeName,
         addr: SocketAddr,
         packets: Packets,
     ) -> Packets {
-        let all_got_lost = self.in_a_row >= IN_A_ROW;
+        let all_got_lost = self.in_a_row >= TCP_ONLY_THRESHOLD;
         self.in_a_row = match packets {
             Packets::Lost => self.in_a_row.saturating_add(1),
             Packets::Arrive | Packets::Detour => 0,
@@ -70,7 +69,7 @@ impl Paths {
         if all_got_lost { Packets::Lost } else { before }
     }
 
-    /// Handles a push/pull that succeeded, or got no answer at all.
+    /// Records a push/pull that succeeded or received no response.
     pub(crate) fn handle_stream(&mut self, name: &NodeName, addr: SocketAddr, answered: bool) {
         self.change(name, addr, |path| path.no_streams = !answered);
     }
@@ -97,7 +96,7 @@ impl Paths {
 
     /// Handles a packet from this address.
     pub(crate) fn handle_packet(&mut self, from: SocketAddr) {
-        // Usually there are none, and nothing to look up.
+        // Skip hashing in the common case that no path is broken.
         if !self.broken.is_empty()
             && let Some(path) = self.broken.get_mut(&from)
         {
@@ -110,29 +109,29 @@ impl Paths {
         self.broken.remove(&addr);
     }
 
-    /// How packets to this address fare.
+    /// The UDP status of the path to this address.
     pub(crate) fn packets_to(&self, addr: SocketAddr) -> Packets {
-        if self.in_a_row >= IN_A_ROW {
+        if self.in_a_row >= TCP_ONLY_THRESHOLD {
             return Packets::Lost;
         }
         let path = self.broken.get(&addr);
         path.map_or(Packets::Arrive, |path| path.packets)
     }
 
-    /// Whether packets reach this address only through other nodes.
+    /// Whether this address is reachable only through indirect probes.
     pub(crate) fn needs_detour(&self, addr: SocketAddr) -> bool {
         let path = self.broken.get(&addr);
         path.is_some_and(|path| path.detours >= DETOURS)
     }
 
-    /// Whether packets from this address arrive, if packets to it get lost.
+    /// Whether packets from this address arrive; `None` unless packets to the address are being lost.
     pub(crate) fn hears(&self, addr: SocketAddr) -> Option<bool> {
         let path = self.broken.get(&addr);
         let path = path.filter(|path| path.packets != Packets::Arrive);
         path.map(|path| path.heard)
     }
 
-    /// Describes each broken path for people, without the name of this node.
+    /// Returns a human-readable description of each broken path, without the local node's name.
     pub(crate) fn describe(&self) -> impl Iterator<Item = String> + '_ {
         self.broken.values().flat_map(|path| {
             let name = &path.name;
@@ -162,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_is_broken_until_a_probe_is_answered_by_packet() {
+    fn path_stays_broken_until_direct_udp_ack() {
         let mut paths = Paths::default();
         let name = "n2".into();
         let mut before = Packets::Arrive;
@@ -176,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn if_several_nodes_lose_packets_the_others_do_too() {
+    fn consecutive_tcp_only_acks_mark_all_paths_lost() {
         let mut paths = Paths::default();
         for last in [2, 3] {
             assert_eq!(paths.packets_to(addr(9)), Packets::Arrive);
@@ -189,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn the_direction_is_named_once_it_is_known() {
+    fn description_includes_direction_once_known() {
         let mut paths = Paths::default();
         let (n2, n3) = ("n2".into(), "n3".into());
         paths.handle_packet(addr(2));

@@ -17,7 +17,7 @@ use crate::gossip::anti_entropy::digest::Digest;
 use crate::gossip::challenge::{Challenge, Goal, Schedule};
 use crate::gossip::codec::message::{Ack, Message, NodeState, Ping};
 use crate::gossip::context::Context;
-use crate::gossip::diagnostics::journal::{Answer, HardProbe, Note, Tcp};
+use crate::gossip::diagnostics::journal::{AckPath, DegradedProbe, Note, Tcp};
 use crate::gossip::event::GossipEvent;
 use crate::gossip::failure_detector::paths::{Packets, Paths};
 use crate::gossip::membership::state::Members;
@@ -43,7 +43,7 @@ struct Probe {
     /// The sequence number of all pings of this probe.
     nonce: u32,
     sent: Instant,
-    /// Size of the packet with the ping, in bytes; 0 if it could not be sent.
+    /// Size of the packet that carried the ping, in bytes; 0 if sending failed.
     packet_bytes: u32,
     /// The first timer starts the fallback, and the second ends the probe.
     timers: [TimerKey; 2],
@@ -63,9 +63,9 @@ struct Fallback {
 
 impl Probe {
     /// Records the result in the journal if the probe needed the fallback.
-    fn note(&self, cx: &mut Context, members: &Members, answer: Answer) {
+    fn note(&self, cx: &mut Context, members: &Members, answer: AckPath) {
         if let Some(fallback) = &self.fallback {
-            let probe = HardProbe {
+            let probe = DegradedProbe {
                 answer,
                 tcp: fallback.tcp,
                 relays: fallback.relays.clone(),
@@ -142,7 +142,7 @@ impl Probes {
 
 /// Probing.
 impl Probes {
-    /// Round trips of probes that were answered directly.
+    /// Round-trip times of directly acked probes.
     pub(crate) const fn round_trips(&self) -> &Histogram {
         &self.round_trips
     }
@@ -250,7 +250,7 @@ impl Probes {
     ) {
         let Some(probe) = self.take(cx, Some(ack.seq)) else {
             if let Some(probe) = self.failed.take_if(|probe| probe.nonce == ack.seq) {
-                probe.note(cx, members, Answer::Late);
+                probe.note(cx, members, AckPath::Late);
             }
             return;
         };
@@ -260,9 +260,9 @@ impl Probes {
             // The round trip of a late or relayed ack says nothing about the distance.
             cx.counters.probes_recovered += 1;
             let answer = if is_direct {
-                Answer::Late
+                AckPath::Late
             } else {
-                Answer::Relayed
+                AckPath::Relayed
             };
             probe.note(cx, members, answer);
         } else {
@@ -384,7 +384,7 @@ impl Probes {
         let tcp = probe.fallback.as_ref().map_or(Tcp::Untried, |it| it.tcp);
         if tcp == Tcp::Answered {
             cx.counters.probes_tcp += 1;
-            probe.note(cx, members, Answer::Tcp);
+            probe.note(cx, members, AckPath::Tcp);
             warn!(
                 "memberlist: Was able to connect to {name} over TCP but UDP probes failed, network may be misconfigured"
             );
@@ -407,7 +407,7 @@ impl Probes {
             });
         }
         cx.counters.probes_failed += 1;
-        probe.note(cx, members, Answer::None);
+        probe.note(cx, members, AckPath::None);
         cx.awareness.worsen(penalty);
         info!("memberlist: Suspect {name} has failed, no acks received");
         let is_verified = members.has_answered(name);

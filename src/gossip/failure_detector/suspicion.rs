@@ -20,13 +20,13 @@ struct Suspicion {
     max: Duration,
     /// Number of confirmations that reduce the timeout from `max` to `min`.
     expected: u32,
-    /// Names of the nodes that suspect it, the first one included: at most `expected + 1`.
+    /// Names of the suspecting nodes, including the originator: at most `expected + 1`.
     from: Vec<Box<str>>,
     timer: TimerKey,
 }
 
 impl Suspicion {
-    /// Number of other nodes that have confirmed it.
+    /// Number of independent confirmations.
     fn confirmations(&self) -> u32 {
         self.from.len().saturating_sub(1) as u32
     }
@@ -45,11 +45,11 @@ impl Suspicion {
     }
 }
 
-/// The suspicions of all nodes.
+/// All active suspicions.
 #[derive(Debug)]
 pub(crate) struct Suspicions {
     entries: HashMap<NodeId, Suspicion>,
-    /// None of them ends before this time.
+    /// No suspicion expires before this time.
     held_until: Instant,
 }
 
@@ -61,18 +61,18 @@ impl Suspicions {
         }
     }
 
-    /// The suspected nodes, each with the names of those that suspect it.
+    /// The suspected members, each with the names of the nodes that suspect it.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (NodeId, &[Box<str>])> {
         let entries = self.entries.iter();
         entries.map(|(id, suspicion)| (*id, &*suspicion.from))
     }
 
-    /// Starts the suspicion of a node by the node `from`, in a cluster of this many `nodes`.
+    /// Starts a suspicion raised by the node `from`. `nodes` is the cluster size.
     pub(crate) fn start(&mut self, cx: &mut Context, nodes: usize, id: NodeId, from: &str) {
         let min = cx.timing.suspicion_min(nodes);
         let max = cx.timing.suspicion_max(nodes);
         let expected = cx.timing.confirmations(nodes);
-        // No other node has confirmed it yet.
+        // There are no confirmations yet.
         let timeout = if expected == 0 { min } else { max };
         let suspicion = Suspicion {
             since: cx.now,
@@ -102,7 +102,7 @@ impl Suspicions {
         true
     }
 
-    /// Ends a suspicion, because the node is alive, dead or gone. Returns whether there was one.
+    /// Cancels a suspicion because the member refuted, failed, left or was evicted. Returns whether the member was suspected.
     pub(crate) fn end(&mut self, cx: &mut Context, id: NodeId) -> bool {
         let suspicion = self.entries.remove(&id);
         if let Some(suspicion) = &suspicion {
@@ -116,7 +116,7 @@ impl Suspicions {
         self.held_until = self.held_until.max(until);
     }
 
-    /// Ends a suspicion whose time is over, unless it is extended. Returns its start and the number of confirmations.
+    /// Expires a suspicion, unless it has been extended. Returns the start time and the number of confirmations.
     pub(crate) fn handle_timeout(
         &mut self,
         cx: &mut Context,
@@ -139,7 +139,7 @@ mod tests {
 
     /// The test cases of memberlist's `TestSuspicion_Timer`.
     #[test]
-    fn confirmations_shorten_it_along_a_logarithm() {
+    fn confirmations_reduce_timeout_logarithmically() {
         let (now, mut timers) = (Instant::now(), Timers::new(Instant::now()));
         for (expected, from, millis) in [
             (3, &["me"][..], 30_000),

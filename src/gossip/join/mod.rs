@@ -35,7 +35,7 @@ const PER_JOIN_MAX: usize = 16;
 const SHARED: usize = 48;
 /// Most concurrent attempts in a pool.
 const RUNNING_MAX: usize = 192;
-/// Most concurrent lookups for clients, including abandoned ones, and for this node's own joins.
+/// Maximum number of concurrent lookups, including abandoned lookups, for the client pool and the node's own pool.
 const LOOKUPS_MAX: [usize; 2] = [3, 16];
 /// A lookup that has not returned after this time no longer counts towards the limit.
 const LOOKUP_LOST_AFTER: Duration = Duration::from_secs(60);
@@ -122,7 +122,7 @@ impl Attempt {
         }
     }
 
-    /// An attempt for another address of the same name.
+    /// Creates an attempt for another IP address of the same host.
     fn for_address(&self, ip: IpAddr) -> Self {
         Self::new(
             self.join,
@@ -182,7 +182,7 @@ impl Joins {
 }
 
 impl Joins {
-    /// Starts a join and returns its number.
+    /// Starts a join and returns its ID.
     pub(crate) fn start(
         &mut self,
         cx: &mut Context,

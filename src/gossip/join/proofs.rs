@@ -1,7 +1,7 @@
 //! Nonce challenges, which protect an encrypted cluster against replay attacks.
 //!
-//! A replayed message decrypts as well as a current one. To verify that a node is speaking now, this node sends it a ping with a random
-//! sequence number over TCP. The ack repeats the number, and a serfling node adds its delegate's current state as the payload.
+//! A replayed message decrypts as well as a fresh message. To establish freshness, this node sends the peer a TCP ping with a
+//! random sequence number. The ack echoes the number, and a serfling node adds its delegate's current state as the payload.
 //!
 //! | a challenge precedes | so that |
 //! |---|---|
@@ -16,11 +16,11 @@ use crate::gossip::action::{Exchange, Proof, Purpose};
 use crate::gossip::context::Context;
 use crate::gossip::membership::state::Members;
 
-/// Has a node prove something before a stream is used for this purpose, if it must.
+/// Wraps a push/pull in a nonce challenge if the cluster is encrypted. Other purposes are returned unchanged.
 pub(crate) fn prove_first(cx: &mut Context, members: &Members, purpose: Purpose) -> Purpose {
     let name = match &purpose {
         Purpose::Exchange(Exchange::Periodic(name) | Exchange::First { name, .. }) => name.clone(),
-        // Nobody knows who is there.
+        // The peer's name is not known yet.
         Purpose::Exchange(Exchange::Join(_)) => "".into(),
         _ => return purpose,
     };
@@ -32,7 +32,7 @@ pub(crate) fn prove_first(cx: &mut Context, members: &Members, purpose: Purpose)
     }
 }
 
-/// Has the node of this name and address prove that it sent a message.
+/// Challenges the node with this name and address to confirm that it sent a message.
 pub(crate) fn prove_message(
     cx: &mut Context,
     members: &Members,

@@ -29,7 +29,7 @@ use crate::gossip::config::{Admission, UnverifiedLimits};
 use crate::gossip::membership::table::{Implementation, LOCAL, Node, NodeId, NodeTable};
 use crate::model::{NodeInfo, NodeInfoInterner, NodeName, VersionRange, check_address};
 
-/// Assumed for nodes whose messages don't contain versions. Never sent to others.
+/// Placeholder for nodes whose messages omit protocol versions. Never sent.
 const NO_VERSIONS: Versions = {
     let none = VersionRange {
         min: 0,
@@ -42,46 +42,46 @@ const NO_VERSIONS: Versions = {
     }
 };
 
-/// How far a claim that a node is alive can be trusted.
+/// How far an alive claim can be trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Trust {
-    /// It comes from any node.
+    /// The claim came from an arbitrary node.
     Hearsay,
-    /// It comes from the node itself, over a stream that this node opened to the known address. It overrides any
-    /// incarnation and any address.
+    /// The claim came from the node itself, over an outbound stream to the known address. Such a claim overrides any incarnation
+    /// and address.
     Own,
-    /// It comes from any node, and was checked: the new address answers and the old one does not.
+    /// The claim came from an arbitrary node and has been validated by a challenge.
     Checked,
 }
 
-/// What a claim has changed.
+/// The result of applying a claim.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Change {
-    /// Nothing: the claim is known or outdated.
+    /// No change: the claim is a duplicate or stale.
     Nothing,
-    /// Nothing: the claim contains impossible values.
+    /// No change: the claim contains invalid values.
     Invalid,
-    /// Nothing: the node may not be a member, for this reason.
+    /// No change: admission control rejected the node for this reason.
     Refused(String),
-    /// Nothing: another node has the same name and a different address.
+    /// No change: a node with the same name has a different address.
     Conflict {
         existing: SocketAddr,
         other: SocketAddr,
         state: NodeState,
     },
-    /// Nothing: the incarnation is too far from the known one. `ask` is the node to ask for its own, unless that is
-    /// this node.
+    /// No change: the incarnation is implausibly far from the known value. `ask` is the member, if any, to query for its actual
+    /// incarnation.
     Disbelieved { ask: Option<NodeId> },
-    /// The claim about this node was wrong. This node has refuted it with a higher incarnation.
+    /// The claim was about the local node, which has refuted it with a higher incarnation.
     Refuted,
     /// A node is alive.
     Lives {
         id: NodeId,
-        /// It is new, was dead or had left.
+        /// Whether the node is new, or had failed or left.
         returned: bool,
-        /// Its meta data, address or versions have changed.
+        /// Whether the node's metadata has changed.
         updated: bool,
-        /// Its old address, if that has changed.
+        /// The previous address, if the node has moved.
         moved_from: Option<SocketAddr>,
     },
     /// A node is suspected.
@@ -90,32 +90,32 @@ pub(crate) enum Change {
     SuspectedAgain(NodeId),
     /// A node has failed or left.
     Gone { id: NodeId, left: bool },
-    /// A dead node was declared dead again, with a higher incarnation. Its refutation of the older claim is no longer
-    /// accepted, so this claim must reach it.
+    /// A dead node was declared dead again, with a higher incarnation. The node's refutation of the older claim is no longer
+    /// accepted, so the new claim must reach the node.
     AccusedAgain(NodeId),
 }
 
-/// The membership table, this node included.
+/// The membership table, including the local node.
 #[derive(Debug)]
 pub(crate) struct Members {
-    /// All nodes, including this one and those that are gone.
+    /// All nodes, including the local node and nodes that failed or left.
     pub(crate) nodes: NodeTable,
     pub(crate) name: NodeName,
     /// The address that this node advertises.
     pub(crate) advertise: SocketAddr,
-    /// The address that this node advertised before, and the incarnation with which it leaves there. It overrides nothing that
-    /// is known of the present address.
+    /// The previously advertised address, and the incarnation used to leave that address. That incarnation is too low to
+    /// override any claim about the current address.
     former: Option<(SocketAddr, u32)>,
-    /// The gossip port of nodes whose messages don't contain one.
+    /// The gossip port assumed when a message omits the port.
     pub(crate) default_port: u16,
     /// Which nodes may be members.
     pub(crate) admission: Admission,
     interner: Option<NodeInfoInterner>,
     /// The cap on unverified members.
     pub(crate) unverified_limits: UnverifiedLimits,
-    /// Number of active nodes other than this one.
+    /// Number of remote nodes that are alive or suspect.
     pub(crate) peers_active: usize,
-    /// Other nodes may remember an earlier run of this node, and none has sent its incarnation yet.
+    /// Whether one large jump of the local incarnation is still allowed, because other nodes may remember a previous run.
     may_recall: bool,
     /// This node has left and no longer refutes.
     pub(crate) left: bool,
@@ -158,7 +158,7 @@ impl Members {
         self.nodes.get(self.nodes.find(name)?)
     }
 
-    /// The node of this name, if it is alive according to others.
+    /// The member with this name, unless it has failed or left.
     pub(crate) fn living(&self, name: &str) -> Option<&Node> {
         self.named(name).filter(|node| !node.is_gone())
     }
@@ -186,7 +186,7 @@ impl Members {
         self.host.set(None);
     }
 
-    /// The member with this name, if this is its address.
+    /// The member with this name, if its address is `to`.
     pub(crate) fn at(&self, name: &str, to: SocketAddr) -> Option<NodeId> {
         let id = self.nodes.find(name)?;
         let node = self.nodes.get(id)?;
@@ -200,7 +200,7 @@ impl Members {
         self.nodes.pick_known_first(rng, count, lives)
     }
 
-    /// Encodes a ping of this node.
+    /// Encodes a ping from this node.
     pub(crate) fn ping(&self, sequence: u32, node: &str) -> Vec<u8> {
         let ping = Ping {
             seq: sequence,
@@ -210,7 +210,7 @@ impl Members {
         Message::Ping(ping).to_bytes()
     }
 
-    /// A ping with nothing but the name and address of this node, to which acks are sent.
+    /// A ping template that contains this node's name and reply address.
     pub(crate) fn source(&self) -> Ping<'_> {
         Ping {
             source_addr: Some(self.advertise.ip()),
@@ -221,7 +221,7 @@ impl Members {
         }
     }
 
-    /// Removes a node without any event.
+    /// Removes a node without emitting an event.
     pub(crate) fn forget(&mut self, id: NodeId) -> Option<Node> {
         let node = self.nodes.remove(id)?;
         if !node.is_gone() {
@@ -230,7 +230,7 @@ impl Members {
         Some(node)
     }
 
-    /// Marks a node as verified: it has answered this one. Returns its name if it was not verified before.
+    /// Marks a node as verified. Returns the node's name if it was unverified before.
     pub(crate) fn set_answered(&mut self, name: &str) -> Option<NodeName> {
         let id = self.nodes.find(name)?;
         let node = self.nodes.get_mut(id)?;
@@ -243,7 +243,7 @@ impl Members {
         Some(name)
     }
 
-    /// Records which program the member of this name runs.
+    /// Records which implementation a member runs.
     pub(crate) fn set_implementation(&mut self, name: &str, implementation: Implementation) {
         if let Some(id) = self.nodes.find(name) {
             self.nodes.set_implementation(id, implementation);
@@ -257,7 +257,7 @@ impl Members {
         Some(id)
     }
 
-    /// Whether a living member, or this node, is at an address.
+    /// Whether an alive member, including the local node, has this address.
     pub(crate) fn lives_at(&self, addr: SocketAddr) -> bool {
         let mut nodes = self.nodes.iter();
         nodes.any(|node| node.state == NodeState::Alive && node.info.socket_addr() == addr)
@@ -276,7 +276,7 @@ impl Members {
             .is_some_and(|node| node.is_back || !node.answered)
     }
 
-    /// Applies a claim if it overrides what is known.
+    /// Applies a claim if it takes precedence over the known state.
     pub(crate) fn apply(
         &mut self,
         now: Instant,
@@ -292,7 +292,7 @@ impl Members {
         change.unwrap_or_else(|nothing| nothing)
     }
 
-    /// The error is the result of a claim that changes nothing, here and below.
+    /// In this and the following methods, `Err` holds a result that leaves the table unchanged, so that `?` can return early.
     fn apply_alive(
         &mut self,
         now: Instant,
@@ -334,7 +334,7 @@ impl Members {
         if moves {
             check_move(node, trust, addr)?;
         } else {
-            check_news(id, node, alive, trust)?;
+            check_incarnation(id, node, alive, trust)?;
         }
         let has_failed = node.state == NodeState::Dead;
         let updated = *node.info.meta() != *meta;
@@ -366,7 +366,7 @@ impl Members {
         })
     }
 
-    /// Asks the embedder about a node in the state of a node that joins or is joined.
+    /// Consults the merge delegate about a node in a state that was received during a join.
     pub(crate) fn check_joining(&self, alive: &Claim<'_>) -> Result<(), String> {
         let addr = self.acceptable(alive);
         let Some(addr) = addr.filter(|_| *alive.node != *self.name) else {
@@ -397,7 +397,7 @@ impl Members {
         check_address("addr", addr).ok().map(|()| addr)
     }
 
-    /// Describes a node, through the interner if there is one.
+    /// Builds a node description, interned if an interner is configured.
     fn describe(
         &self,
         name: NodeName,
@@ -469,7 +469,7 @@ impl Members {
         if id == LOCAL && !node.is_gone() {
             return Ok(self.refute(dead.incarnation));
         }
-        // Alive messages that are older than this claim must not bring the node back.
+        // Raise the incarnation so that stale alive messages cannot revive the node.
         let (known, state, is_gone) = (node.incarnation, node.state, node.is_gone());
         self.nodes.set_incarnation(id, dead.incarnation);
         if is_gone {
@@ -530,7 +530,7 @@ impl Members {
         self.set_meta(info.meta());
     }
 
-    /// This node as it is at its former address until it leaves there.
+    /// An alive claim for the local node at its former address.
     pub(crate) fn former(&self) -> Option<Claim<'_>> {
         let (address, incarnation) = self.former.filter(|_| !self.left)?;
         Some(Claim {
@@ -541,7 +541,7 @@ impl Members {
         })
     }
 
-    /// Changes this node's meta data and raises its incarnation. Returns whether the meta data differ.
+    /// Sets this node's metadata and raises its incarnation. Returns whether the metadata changed.
     pub(crate) fn set_meta(&mut self, meta: &[u8]) -> bool {
         self.raise_incarnation(0);
         let node = self.nodes.local();
@@ -579,10 +579,16 @@ fn check_move(node: &Node, trust: Trust, other: SocketAddr) -> Result<(), Change
 }
 
 /// Checks that an alive message from the known address is newer than the table.
-fn check_news(id: NodeId, node: &Node, alive: &Claim<'_>, trust: Trust) -> Result<(), Change> {
+fn check_incarnation(
+    id: NodeId,
+    node: &Node,
+    alive: &Claim<'_>,
+    trust: Trust,
+) -> Result<(), Change> {
     let (known, claimed) = (node.incarnation, alive.incarnation);
     let is_far = known.abs_diff(claimed) > REACH;
-    // A node that is gone has nothing to lose. If this claim is false, true ones are far below it, and the node is asked.
+    // Accepting a jump cannot harm a departed node. If the claim is forged, genuine claims will be far below it and trigger a
+    // push/pull with the node.
     let is_safe = trust == Trust::Own || claimed > known && node.is_gone();
     if is_far && !is_safe {
         Err(Change::Disbelieved { ask: Some(id) })
@@ -593,18 +599,18 @@ fn check_news(id: NodeId, node: &Node, alive: &Claim<'_>, trust: Trust) -> Resul
     }
 }
 
-/// Largest accepted difference to the known incarnation.
+/// Maximum accepted distance from the known incarnation.
 ///
-/// A node raises its incarnation by one each time it refutes or changes its meta data. Honest nodes only repeat what they
-/// received, so an incarnation that is further away is forged, or the known one was. The node itself is asked which of the
-/// two is right. A forged claim therefore can't push an incarnation to its maximum, and a node that accepted a forged one
-/// finds out.
+/// A node raises its incarnation by one for each refutation or metadata change, and honest nodes only relay what they received.
+/// A larger distance therefore means that either the claim or the known value is forged, and a push/pull with the node itself
+/// settles which. As a result, a forged claim cannot push an incarnation to its maximum, and a node that accepted a forgery
+/// recovers.
 pub const REACH: u32 = 1024;
-/// A node that has just started accepts any incarnation that others remember from an earlier run, unless fewer than
-/// this many are left above it.
+/// Headroom below `u32::MAX`. A node that has just started accepts any incarnation from a previous run that leaves this much
+/// headroom.
 pub const ROOM: u32 = 1 << 16;
 
-/// The incarnation after this one. It wraps around; other nodes notice when they ask.
+/// Increments an incarnation, wrapping around to 1. Peers learn of the wraparound through a push/pull with this node.
 pub(crate) const fn next_incarnation(incarnation: u32) -> u32 {
     match incarnation.checked_add(1) {
         Some(next) => next,

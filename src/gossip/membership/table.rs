@@ -25,7 +25,7 @@ use crate::gossip::codec::message::{Claim, NodeState, Versions};
 use crate::model::NodeInfo;
 use crate::util::lossless;
 
-/// Approximate size of a node in bytes, without its name and meta data: here, in the member list and in the snapshot.
+/// Approximate memory per node in bytes, across this table, the member list and the snapshot. Excludes the name and metadata.
 const NODE_BYTES: usize = 512;
 
 /// Index of a node in the table. The index of a removed node is reused.
@@ -38,7 +38,7 @@ pub(crate) const LOCAL: NodeId = 0;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Receiver {
     pub(crate) to: SocketAddr,
-    /// It supports memberlist's protocol up to this version.
+    /// The highest memberlist protocol version that the node supports.
     pub(crate) protocol_max: u8,
 }
 
@@ -82,8 +82,8 @@ pub(crate) struct Node {
     pub(crate) since: u64,
     /// Whether other nodes have reported its return from a failure, and it has not answered since.
     pub(crate) is_back: bool,
-    /// Whether it writes its IPv4 address in 16 bytes, as Serf does by default. memberlist compares the bytes:
-    /// the node would take itself for another one if they were repeated in another form.
+    /// Whether the node encodes its IPv4 address in 16 bytes, as Serf does by default. The encoding must be preserved, because
+    /// memberlist compares addresses bytewise and would detect a conflict with itself.
     pub(crate) long_addr: bool,
 }
 
@@ -102,7 +102,7 @@ impl Node {
         }
     }
 
-    /// The address in the form in which the node writes it.
+    /// The address in the node's own encoding.
     fn written_addr(&self) -> IpAddr {
         match self.info.addr {
             IpAddr::V4(addr) if self.long_addr => addr.to_ipv6_mapped().into(),
@@ -110,7 +110,7 @@ impl Node {
         }
     }
 
-    /// Approximate size in bytes, the delegate's part included.
+    /// Approximate size in bytes, including the delegate's data.
     fn bytes(&self) -> usize {
         NODE_BYTES + self.info.name.len() + 2 * self.info.meta().len()
     }
@@ -240,7 +240,7 @@ pub(crate) const fn spare(len: usize) -> usize {
     len / 8 + 16
 }
 
-/// The index keeps room for this many nodes.
+/// The name index is not shrunk on account of spare capacity below this many nodes.
 const INDEX_KEPT: usize = 64;
 
 /// The slab key of a node; `None` for the local node.
@@ -251,7 +251,7 @@ const fn place(id: NodeId) -> Option<usize> {
     }
 }
 
-/// The hash of another node's name.
+/// The hash of a remote node's name.
 fn hash(others: &Slab<Node>, hasher: &RandomState, id: NodeId) -> u64 {
     let node = place(id).and_then(|place| others.get(place));
     node.map_or(0, |node| hasher.hash_one(&*node.info.name))
@@ -293,12 +293,12 @@ impl NodeTable {
         }
     }
 
-    /// This node.
+    /// The local node.
     pub(crate) const fn local(&self) -> &Node {
         &self.local
     }
 
-    /// Number of nodes, including this one and those that are gone.
+    /// Number of nodes, including the local node and nodes that failed or left.
     pub(crate) fn len(&self) -> usize {
         self.ring.len()
     }
@@ -429,8 +429,7 @@ impl NodeTable {
         std::iter::once(&self.local).chain(others)
     }
 
-    /// Makes room in the index for this many nodes in all. With thousands of nodes, each growth takes up to a
-    /// millisecond, as it computes their hashes anew.
+    /// Reserves index capacity for `count` nodes in total. With thousands of nodes, each rehash takes up to a millisecond.
     pub(crate) fn expect(&mut self, count: usize) {
         let more = count.saturating_sub(self.by_name.len());
         let (others, hasher) = (&self.others, &self.hasher);
@@ -462,7 +461,7 @@ impl NodeTable {
         id
     }
 
-    /// Returns the next node to probe: not this one, and not gone. `None` if the whole ring has no such node.
+    /// Returns the next live remote node to probe, or `None` if there is none.
     pub(crate) fn next_to_probe(
         &mut self,
         now: Instant,
@@ -504,14 +503,14 @@ impl NodeTable {
         Some(node)
     }
 
-    /// Starts a new pass: removes nodes that have been gone for long and shuffles the rest.
+    /// Starts a new pass: removes nodes that departed long ago, and shuffles the rest.
     fn start_over(&mut self, now: Instant, rng: &mut StdRng, gone_for: Duration) {
         self.forget_gone(now, gone_for);
         self.ring.shuffle(rng);
         self.next = 0;
     }
 
-    /// Removes nodes that have been gone for longer than `gone_for`. The others keep their order in the ring.
+    /// Removes nodes that failed or left more than `gone_for` ago. The remaining nodes keep their order in the ring.
     pub(crate) fn forget_gone(&mut self, now: Instant, gone_for: Duration) {
         let mut ring = std::mem::take(&mut self.ring);
         let before = ring.len();
@@ -541,7 +540,7 @@ impl NodeTable {
         self.ring = ring;
     }
 
-    /// Releases memory after a flood of nodes.
+    /// Releases excess capacity, for example after a flood of spoofed members.
     fn give_back(&mut self, ring: &mut Vec<NodeId>) {
         ring.shrink_to(2 * ring.len());
         self.others.shrink_to_fit();
@@ -551,7 +550,7 @@ impl NodeTable {
             .shrink_to(2 * ring.len(), |id| hash(others, hasher, *id));
     }
 
-    /// Picks up to `count` different random nodes that match.
+    /// Picks up to `count` distinct random nodes that satisfy `pass`.
     pub(crate) fn pick(
         &self,
         rng: &mut StdRng,
@@ -595,7 +594,7 @@ impl NodeTable {
         mut pass: impl FnMut(NodeId, &Node) -> bool,
     ) -> Vec<NodeId> {
         let mut passes = |id: NodeId| self.get(id).is_some_and(|node| pass(id, node));
-        // Random picks miss too many matches in a small set, so look at all.
+        // Random sampling misses too many matches in a small set, so shuffle the whole set.
         if ids.len() <= count * 3 {
             let mut ids = ids.to_vec();
             ids.shuffle(rng);

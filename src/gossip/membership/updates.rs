@@ -332,7 +332,7 @@ impl Gossip {
         let join = state.is_join() || matches!(exchange, Exchange::Join(_));
         let state = state.into_user_state();
         let unasked =
-            matches!(exchange, Exchange::Answer(_)) && self.push_pulls.needs_proof(&self.cx);
+            matches!(exchange, Exchange::Incoming(_)) && self.push_pulls.needs_proof(&self.cx);
         if !state.is_empty() {
             self.cx.emit(GossipEvent::RemoteState {
                 state,
@@ -374,8 +374,8 @@ impl Gossip {
 
 /// This node's own claims.
 impl Gossip {
-    /// Changes this node's meta data and broadcasts them, with `token`. Nothing is broadcast if the node has left,
-    /// because that would bring it back.
+    /// Sets this node's metadata and broadcasts it with `token`. Nothing is broadcast after a leave, because the alive message
+    /// would revive the node.
     pub fn set_meta(&mut self, now: Instant, meta: &[u8], token: BroadcastToken) {
         self.cx.now = now;
         if self.members.left {
@@ -436,7 +436,7 @@ impl Gossip {
         self.cx.timers.insert(heard, next);
     }
 
-    /// Returns after it has left the former address.
+    /// Rejoins at the new address after leaving the former address.
     pub(crate) fn return_from_former(&mut self) {
         if !self.members.left {
             // The higher incarnation makes nodes that already know the address rebroadcast it.

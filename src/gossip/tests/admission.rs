@@ -1,4 +1,4 @@
-//! Tests of the rules for members: allowed networks, and the embedder's delegate.
+//! Tests of admission control: allowed networks and the merge delegate.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use crate::gossip::codec::message::Claim;
 use crate::gossip::codec::stream::{StreamEnd, StreamMessage};
 use crate::model::StreamId;
 
-/// Refuses nodes whose meta data are `wrong`.
+/// Rejects nodes whose metadata is `wrong`.
 #[derive(Debug)]
 struct NoWrongMeta;
 
@@ -41,7 +41,7 @@ fn names(scene: &Scene) -> Vec<String> {
     names
 }
 
-/// Begins a join with `n9` and receives its state. Returns the errors.
+/// Joins `n9` and receives its state. Returns the errors.
 fn join(scene: &mut Scene, nodes: &[Claim<'_>]) -> Vec<String> {
     let (client, addresses) = (JoinFor::Client, ["10.0.0.9".into()]);
     scene.gossip.join(scene.now, client, &addresses);
@@ -55,7 +55,7 @@ fn join(scene: &mut Scene, nodes: &[Claim<'_>]) -> Vec<String> {
     failures(scene)
 }
 
-/// The errors of the join that has ended.
+/// The errors of the completed join.
 fn failures(scene: &mut Scene) -> Vec<String> {
     let ended = scene.events().into_iter().find_map(|event| match event {
         GossipEvent::Joined { failures, .. } => Some(failures),
@@ -65,7 +65,7 @@ fn failures(scene: &mut Scene) -> Vec<String> {
 }
 
 #[test]
-fn a_refused_node_is_unknown_until_it_is_accepted() {
+fn rejected_node_stays_unknown_until_accepted() {
     let mut scene = with_delegate();
     let with_meta = |incarnation, meta| Claim {
         meta,
@@ -75,7 +75,7 @@ fn a_refused_node_is_unknown_until_it_is_accepted() {
     assert_eq!((names(&scene), scene.events()), (vec!["me".into()], vec![]));
     scene.hear(&Message::Claim(with_meta(2, b"right")));
     assert!(matches!(&scene.events()[..], [GossipEvent::Alive(_)]));
-    // A member keeps what it had when its change is refused.
+    // A member keeps its old metadata if the change is rejected.
     scene.hear(&Message::Claim(with_meta(3, b"wrong")));
     assert_eq!(scene.events(), []);
     let node = scene.gossip.members.named("n2").unwrap();
@@ -83,7 +83,7 @@ fn a_refused_node_is_unknown_until_it_is_accepted() {
 }
 
 #[test]
-fn one_refused_node_ends_a_join_but_no_periodic_push_pull() {
+fn rejected_node_aborts_join_but_not_periodic_push_pull() {
     let wrong = || Claim {
         meta: b"wrong",
         ..node("n8", 8)
@@ -97,7 +97,7 @@ fn one_refused_node_ends_a_join_but_no_periodic_push_pull() {
         (names(&scene), scene.gossip.held_bytes()),
         (vec!["me".into()], 0)
     );
-    // Others begin the push/pull.
+    // Inbound push/pulls.
     for (joins, is_new, known) in [
         (true, false, &["me"][..]),
         (false, false, &["me", "n9"]),
@@ -127,7 +127,7 @@ fn one_refused_node_ends_a_join_but_no_periodic_push_pull() {
 }
 
 #[test]
-fn outdated_claims_about_this_node_end_no_join() {
+fn stale_claim_about_local_node_does_not_abort_join() {
     let mut scene = with_delegate();
     let me = Claim {
         meta: b"wrong",
@@ -138,9 +138,9 @@ fn outdated_claims_about_this_node_end_no_join() {
 }
 
 #[test]
-fn nodes_outside_the_allowed_networks_are_not_believed() {
+fn nodes_outside_allowed_networks_are_ignored() {
     let mut scene = within_a_network();
-    // Only they are missing from what a member tells.
+    // Only the disallowed nodes are skipped in a member's state.
     assert_eq!(
         join(&mut scene, &[node("n9", 9), node("n200", 200)]),
         [""; 0]
@@ -155,7 +155,7 @@ fn nodes_outside_the_allowed_networks_are_not_believed() {
 }
 
 #[test]
-fn nothing_is_taken_from_or_sent_to_other_networks() {
+fn traffic_outside_allowed_networks_is_blocked() {
     let mut scene = within_a_network();
     let payload = Message::Claim(alive("n2", 2, 1)).to_bytes();
     let from = addr(128);

@@ -25,7 +25,7 @@ pub(super) fn node(name: &str, last: u8) -> Claim<'_> {
     }
 }
 
-/// A push/pull. Members that begin one know this node.
+/// Encodes a push/pull. A periodic request also lists the node under test, as a member's request would.
 pub(super) fn push_pull(
     scene: &Scene,
     speaker: StreamEnd,
@@ -77,7 +77,7 @@ pub(super) fn read(scene: &Scene, speaker: StreamEnd, bytes: &[u8]) -> StreamMes
     message.unwrap()
 }
 
-/// The event of one of the next turns.
+/// Runs event loop iterations until an event is emitted.
 pub(super) fn later(scene: &mut Scene) -> GossipEvent {
     loop {
         scene.gossip.handle_timeout(scene.now);
@@ -88,7 +88,7 @@ pub(super) fn later(scene: &mut Scene) -> GossipEvent {
 }
 
 #[test]
-fn a_join_compares_states_and_is_told() {
+fn join_runs_push_pull_and_reports_result() {
     let mut scene = Scene::new();
     let join = scene.join(&["n9/10.0.0.9", "bad:port"]);
     let stream = StreamId::opened(0);
@@ -115,7 +115,7 @@ fn a_join_compares_states_and_is_told() {
         true,
         &[node("n9", 9), node("n8", 8)],
     );
-    // In pieces, as networks deliver it.
+    // Deliver the state in fragments, as TCP may.
     for bytes in theirs.chunks(7) {
         receive(&mut scene, stream, bytes);
     }
@@ -161,7 +161,7 @@ fn join_two(scene: &mut Scene, number: u64) {
 }
 
 #[test]
-fn a_newcomer_tells_nobody_what_its_join_brings() {
+fn newcomer_does_not_rebroadcast_joined_members() {
     let mut scene = Scene::new();
     join_two(&mut scene, 0);
     assert_eq!(scene.gossip.queued(Queue::Membership), 0);
@@ -177,7 +177,7 @@ fn a_known_node_forwards_what_it_learns_from_a_join() {
     assert_eq!(scene.gossip.queued(Queue::Membership), 0);
     join_two(&mut scene, 0);
     assert_eq!(scene.gossip.queued(Queue::Membership), 2);
-    // Another node that has this one's state may not know them yet.
+    // A peer that has already received this node's state may not know the new members yet.
     let mut scene = Scene::new();
     let stream = accept(&mut scene, 0);
     let theirs = push_pull(&scene, StreamEnd::Opener, true, &[]);
@@ -188,8 +188,8 @@ fn a_known_node_forwards_what_it_learns_from_a_join() {
 }
 
 #[test]
-fn the_joined_node_announces_the_newcomer() {
-    // If the other node does not join, it knows this one already, so this one is the newcomer.
+fn seed_broadcasts_the_newcomer() {
+    // A peer that is not joining already knows this node, so this node is the newcomer.
     for (join, news) in [(true, 1), (false, 0)] {
         let mut scene = Scene::new();
         let stream = accept(&mut scene, 0);
@@ -208,7 +208,7 @@ fn the_joined_node_announces_the_newcomer() {
 }
 
 #[test]
-fn a_host_name_is_looked_up_and_all_its_addresses_are_tried_at_once() {
+fn resolved_addresses_are_dialed_concurrently() {
     let mut scene = Scene::new();
     scene.join(&["db.example:80"]);
     let host = "db.example".into();
@@ -218,7 +218,7 @@ fn a_host_name_is_looked_up_and_all_its_addresses_are_tried_at_once() {
     );
     let result = Ok(vec![addr(7).ip(), addr(8).ip()]);
     scene.tell(NetworkEvent::Resolved { request: 0, result });
-    // The first may never answer, so the second does not wait for it.
+    // The first address may never respond, so the second does not wait for it.
     let connect = |(number, last)| NetworkCommand::Connect {
         stream: StreamId::opened(number),
         to: SocketAddr::new(addr(last).ip(), 80),
@@ -228,7 +228,7 @@ fn a_host_name_is_looked_up_and_all_its_addresses_are_tried_at_once() {
         stream: StreamId::opened(0),
         error: Some("connection refused".to_owned()),
     });
-    // The second one answers the call, but not the question.
+    // The second address accepts the connection but does not respond.
     let stream = StreamId::opened(1);
     scene.tell(NetworkEvent::Connected { stream });
     let error = None;
@@ -250,7 +250,7 @@ fn a_host_name_is_looked_up_and_all_its_addresses_are_tried_at_once() {
 }
 
 #[test]
-fn names_and_nodes_that_are_silent_time_out() {
+fn lookups_and_dials_time_out() {
     let mut scene = Scene::new();
     scene.join(&["db.example", "10.0.0.9"]);
     scene.wait(Duration::from_secs(11));
@@ -286,7 +286,7 @@ fn a_push_pull_is_answered_then_merged_in_steps() {
     let stream = accept(&mut scene, 0);
     let bytes = push_pull(&scene, StreamEnd::Opener, false, &nodes);
     receive(&mut scene, stream, &bytes);
-    // Large states are answered in a turn of their own.
+    // A large request is answered in a separate iteration.
     assert_eq!(scene.events(), []);
     assert_eq!(later(&mut scene), GossipEvent::LocalStateRequested(stream));
     scene.gossip.send_state(scene.now, stream, b"mine");
@@ -313,7 +313,7 @@ fn a_push_pull_is_answered_then_merged_in_steps() {
     receive(&mut scene, stream, &bytes);
     assert_eq!(later(&mut scene), GossipEvent::LocalStateRequested(stream));
     scene.gossip.send_state(scene.now, stream, b"mine");
-    // A large state is compressed in the next turn.
+    // A large state is compressed in the next iteration.
     scene.gossip.handle_timeout(scene.now);
     let answer = written(&scene.commands(), stream);
     let StreamMessage::PushPull(answer) = read(&scene, StreamEnd::Accepter, &answer) else {
@@ -348,7 +348,7 @@ fn a_death_in_a_push_pull_is_only_a_suspicion() {
 }
 
 #[test]
-fn a_stream_that_stalls_is_ended_and_told_why() {
+fn stalled_stream_is_reset_and_invalid_stream_gets_error() {
     let mut scene = Scene::new();
     let stream = accept(&mut scene, 0);
     receive(&mut scene, stream, &[6]);
@@ -360,13 +360,13 @@ fn a_stream_that_stalls_is_ended_and_told_why() {
     let commands = scene.commands();
     let answer = read(&scene, StreamEnd::Accepter, &written(&commands, stream));
     assert!(matches!(answer, StreamMessage::Error(_)));
-    // A node that does not read the answer is given up after the deadline.
+    // A peer that does not read the response is reset at the deadline.
     scene.wait(Duration::from_secs(11));
     assert_eq!(scene.commands(), [NetworkCommand::Reset { stream }]);
 }
 
 #[test]
-fn a_silent_stream_is_a_broken_path_if_the_node_lives() {
+fn silent_stream_to_live_member_marks_path_broken() {
     for lives in [true, false] {
         let mut scene = Scene::quietly_among(2);
         let purpose = Purpose::Exchange(Exchange::Periodic("n2".into()));
@@ -382,7 +382,7 @@ fn a_silent_stream_is_a_broken_path_if_the_node_lives() {
 }
 
 #[test]
-fn of_too_many_streams_the_one_silent_for_longest_goes_otherwise_the_oldest() {
+fn stream_limit_evicts_silent_streams_first() {
     for (talkers, goes) in [(1, 1), (ACCEPTED_MAX as u64, 0)] {
         let mut scene = Scene::new();
         for number in 0..ACCEPTED_MAX as u64 {
@@ -403,9 +403,9 @@ fn of_too_many_streams_the_one_silent_for_longest_goes_otherwise_the_oldest() {
     }
 }
 
-/// It had the address of a node that has failed only just now.
+/// The node under test has taken over the address of a node that has just failed.
 #[test]
-fn who_takes_this_node_for_a_stranger_is_told_nothing() {
+fn push_pull_that_omits_local_node_is_rejected() {
     for (join, refused) in [(false, true), (true, false)] {
         let mut scene = Scene::among(1);
         let stream = accept(&mut scene, 0);
@@ -419,14 +419,14 @@ fn who_takes_this_node_for_a_stranger_is_told_nothing() {
     }
 }
 
-/// Opens a stream of the node. Returns whether it sends its state there.
+/// Connects an outbound stream. Returns whether the node wants to send its state on the stream.
 pub(super) fn compares(scene: &mut Scene, stream: StreamId) -> bool {
     scene.tell(NetworkEvent::Connected { stream });
     let wants_state = GossipEvent::LocalStateRequested(stream);
     scene.events().contains(&wants_state)
 }
 
-/// Advances the clock while some nodes answer. Returns those with which states are compared.
+/// Advances the clock while the matching nodes ack pings. Returns the push/pull partners.
 pub(super) fn partners(
     scene: &mut Scene,
     time: Duration,
@@ -450,15 +450,15 @@ pub(super) fn partners(
     partners
 }
 
-/// Somebody else may live at the address of a member that is silent.
+/// The address of a silent member may have been reassigned.
 #[test]
-fn states_are_compared_with_who_answers() {
+fn push_pull_targets_only_responsive_members() {
     let mut scene = Scene::among(2);
     let partners = partners(&mut scene, Duration::from_secs(120), |to| to == addr(2));
     assert!(partners.len() >= 4 && partners.iter().all(|to| *to == addr(2)));
 }
 
-/// The address may have another owner by now. One of Serf's agents would merge this node's state.
+/// The address may have been reassigned by now, and a Serf agent there would merge this node's state.
 #[test]
 fn ack_that_waited_during_a_stall_starts_no_push_pull() {
     let answer_to_a_check = |scene: &mut Scene, pause: Duration| {
@@ -511,7 +511,7 @@ fn ack_that_waited_during_a_stall_starts_no_push_pull() {
 }
 
 #[test]
-fn of_too_many_push_pulls_the_latest_are_answered_first() {
+fn push_pull_overload_serves_newest_first() {
     let mut scene = Scene::new();
     let bytes = push_pull(&scene, StreamEnd::Opener, false, &[node("n9", 9)]);
     let count = PUSH_PULLS_MAX as u64 + 5;
@@ -519,17 +519,17 @@ fn of_too_many_push_pulls_the_latest_are_answered_first() {
         let stream = accept(&mut scene, number);
         receive(&mut scene, stream, &bytes);
     }
-    // The oldest that waits makes room, and is told why.
+    // The oldest waiting request is evicted with an error.
     let told = written(&scene.commands(), StreamId::accepted(1));
     let told = String::from_utf8_lossy(&told);
     assert!(
         told.contains("too many pending push/pull requests"),
         "{told}"
     );
-    // This one gives up.
+    // This requester disconnects.
     let (stream, error) = (StreamId::accepted(count - 2), None);
     scene.tell(NetworkEvent::Ended { stream, error });
-    // All get one state.
+    // All requests share one encoded state.
     let first = StreamId::accepted(0);
     assert_eq!(scene.events(), [GossipEvent::LocalStateRequested(first)]);
     scene.gossip.send_state(scene.now, first, b"mine");
@@ -549,7 +549,7 @@ fn of_too_many_push_pulls_the_latest_are_answered_first() {
     assert_eq!(scene.gossip.counters().streams_failed, 4);
 }
 
-/// Another node answers the ping on this stream, with a number that is wrong by so much. Returns the stream that follows.
+/// Acks the challenge on this stream with a nonce that is off by `wrong_by`. Returns the next stream.
 fn prove(scene: &mut Scene, stream: StreamId, wrong_by: u32) -> StreamId {
     scene.tell(NetworkEvent::Connected { stream });
     let asked = written(&scene.commands(), stream);
@@ -564,9 +564,9 @@ fn prove(scene: &mut Scene, stream: StreamId, wrong_by: u32) -> StreamId {
     StreamId::opened(1)
 }
 
-/// Without a key anybody could give the proof.
+/// Without encryption, anybody could answer the challenge.
 #[test]
-fn the_first_member_that_tells_of_an_encrypted_cluster_proves_that_it_speaks_now() {
+fn encrypted_join_requires_nonce_challenge() {
     for wrong_by in [0, 1] {
         let mut scene = Scene::with(EnvelopeConfig {
             keyring: Some(Keyring::new(Key::new(&[5; 16]).unwrap())),
@@ -587,9 +587,9 @@ fn the_first_member_that_tells_of_an_encrypted_cluster_proves_that_it_speaks_now
     }
 }
 
-/// Behind some firewalls a node is reached by streams, and reaches nobody.
+/// Some firewalls allow inbound TCP but block all outbound connections.
 #[test]
-fn what_nobody_can_prove_is_believed_after_some_tries() {
+fn unsolicited_state_is_trusted_after_failed_pulls() {
     let mut scene = Scene::with(EnvelopeConfig {
         keyring: Some(Keyring::new(Key::new(&[5; 16]).unwrap())),
         ..EnvelopeConfig::default()
@@ -626,7 +626,7 @@ fn what_nobody_can_prove_is_believed_after_some_tries() {
 }
 
 #[test]
-fn a_large_encrypted_state_is_read_in_turns_though_the_other_end_is_gone() {
+fn large_encrypted_state_is_decoded_after_peer_closes() {
     let key = Key::new(&[5; 16]).unwrap();
     let mut scene = Scene::with(EnvelopeConfig {
         keyring: Some(Keyring::new(key)),
@@ -640,7 +640,7 @@ fn a_large_encrypted_state_is_read_in_turns_though_the_other_end_is_gone() {
     scene.gossip.send_state(scene.now, stream, b"");
     let bytes = push_pull(&scene, StreamEnd::Accepter, true, &nodes);
     receive(&mut scene, stream, &bytes);
-    // Not all of it in one turn.
+    // The state is not decoded in a single iteration.
     assert!(scene.gossip.poll_timeout() == Some(scene.now) && scene.gossip.gauges().merges == 0);
     let error = None;
     scene.tell(NetworkEvent::Ended { stream, error });
@@ -649,9 +649,9 @@ fn a_large_encrypted_state_is_read_in_turns_though_the_other_end_is_gone() {
     assert_eq!(scene.gossip.held_bytes(), 0);
 }
 
-/// A stream of some kilobytes can unpack to megabytes of them.
+/// A few kilobytes of compressed input can expand to megabytes of oversized nodes.
 #[test]
-fn nodes_that_are_long_are_merged_in_more_turns() {
+fn oversized_nodes_are_merged_over_many_iterations() {
     let mut scene = Scene::new();
     let mut fields = b"\xde\x27\x10".to_vec();
     fields.extend(b"\xa1?\xc0".repeat(10_000));
@@ -684,7 +684,7 @@ fn nodes_that_are_long_are_merged_in_more_turns() {
         turns += 1;
     }
     assert!(turns >= 10, "{turns}");
-    // Those that are none cost the others nothing.
+    // The malformed nodes do not affect the valid node.
     assert_eq!(
         (scene.gossip.present(), scene.gossip.counters().malformed),
         (2, 99)
@@ -692,7 +692,7 @@ fn nodes_that_are_long_are_merged_in_more_turns() {
 }
 
 #[test]
-fn a_state_is_never_larger_than_others_take() {
+fn outbound_state_stays_within_peer_limit() {
     let mut scene = Scene::configured(|config| config.envelope.compress = false);
     let meta = [9; 512];
     for number in 0..8_000u32 {
@@ -710,7 +710,7 @@ fn a_state_is_never_larger_than_others_take() {
     let state = vec![7; codec::stream::USER_STATE_BYTES_MAX];
     scene.gossip.send_state(scene.now, stream, &state);
     let sent = written(&scene.commands(), stream);
-    // Including what encryption adds.
+    // Leave a margin for the encryption overhead.
     assert!(sent.len() + 100 < codec::stream::STATE_BYTES_MAX);
     let mut reader = StreamReader::new(StreamEnd::Accepter);
     let mut message = reader.handle_received(&scene.envelope, &sent).unwrap();
@@ -720,14 +720,14 @@ fn a_state_is_never_larger_than_others_take() {
     let Some(StreamMessage::PushPull(sent)) = message else {
         panic!("no push/pull");
     };
-    // It always contains this node.
+    // The local node is always included.
     assert!(sent.nodes().any(|node| node.unwrap().node == "me"));
     assert_eq!(sent.user_state().len(), state.len());
 }
 
-/// Anybody can record a state, and send it to a new node later.
+/// An attacker can capture a state and replay it to a new node.
 #[test]
-fn a_new_node_asks_a_member_before_it_answers_the_first_that_contacts_it() {
+fn new_node_pulls_state_before_first_response() {
     for answers in [true, false] {
         let mut scene = Scene::drawing(|_| {}, StdRng::seed_from_u64(1));
         let caller = accept(&mut scene, 0);
@@ -758,7 +758,7 @@ fn a_new_node_asks_a_member_before_it_answers_the_first_that_contacts_it() {
                 unasked: false,
             };
             while later(&mut scene) != learned {}
-            // The other members know that already.
+            // The other members already know these nodes.
             assert_eq!(scene.gossip.queued(Queue::Membership), 0);
             assert_eq!(later(&mut scene), GossipEvent::LocalStateRequested(caller));
         } else {

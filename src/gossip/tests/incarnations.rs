@@ -12,7 +12,7 @@ use crate::model::StreamId;
 
 const MAX: u32 = u32::MAX;
 
-/// Another node answers on a stream that was opened to it.
+/// Responds to an outbound push/pull with these nodes.
 fn answer(scene: &mut Scene, stream: StreamId, nodes: &[Claim<'_>]) {
     let connected = NetworkEvent::Connected { stream };
     scene.tell(connected);
@@ -23,7 +23,7 @@ fn answer(scene: &mut Scene, stream: StreamId, nodes: &[Claim<'_>]) {
 }
 
 #[test]
-fn accusations_far_above_are_neither_believed_nor_passed_on() {
+fn accusations_with_implausible_incarnations_are_ignored() {
     let mut scene = Scene::quietly_among(2);
     scene.wait(Duration::from_secs(5));
     for incarnation in [MAX, MAX - 1, MAX / 2, 2 + REACH] {
@@ -39,13 +39,13 @@ fn accusations_far_above_are_neither_believed_nor_passed_on() {
     assert_eq!(refutation(&mut scene), None);
     assert_eq!(scene.gossip.queued(Queue::Membership), 0);
     assert_eq!(scene.gossip.counters().implausible_updates, 17);
-    // A refutation leaves room for higher incarnations.
+    // A jump within the limit is refuted.
     scene.hear(&dead("me", "x", 1 + REACH));
     assert_eq!(refutation(&mut scene), Some(2 + REACH));
 }
 
 #[test]
-fn an_earlier_life_is_outdone_once() {
+fn incarnation_from_previous_run_is_accepted_once() {
     let mut scene = Scene::among(2);
     scene.hear(&dead("me", "x", 5_000_000));
     assert_eq!(refutation(&mut scene), Some(5_000_001));
@@ -57,7 +57,7 @@ fn an_earlier_life_is_outdone_once() {
 }
 
 #[test]
-fn a_node_of_which_much_more_is_said_than_known_is_asked() {
+fn incarnation_jump_triggers_push_pull_with_node() {
     let mut scene = Scene::quietly_among(2);
     for _ in 0..100 {
         scene.hear(&Message::Claim(alive("n2", 2, 9_000)));
@@ -68,7 +68,7 @@ fn a_node_of_which_much_more_is_said_than_known_is_asked() {
         panic!("{asked:?}");
     };
     assert_eq!(to, addr(2));
-    // Its claims about other nodes are not its own.
+    // The peer is authoritative only for its own entry.
     let own = |name, last, incarnation| Claim {
         incarnation,
         ..node(name, last)
@@ -86,8 +86,8 @@ fn a_node_of_which_much_more_is_said_than_known_is_asked() {
 }
 
 #[test]
-fn a_false_last_incarnation_is_detected() {
-    // The node is unknown, or gone.
+fn forged_maximum_incarnation_is_corrected() {
+    // The node is either unknown or dead.
     for known in [false, true] {
         let mut scene = Scene::quietly_among(1);
         if known {
@@ -120,7 +120,7 @@ fn a_false_last_incarnation_is_detected() {
         assert_eq!(state(&scene, name), Some((NodeState::Alive, 3, addr(last))));
         let known = scene.gossip.members.named(name);
         assert_eq!(known.unwrap().info.meta(), b"theirs");
-        // From now on it is treated like any other node.
+        // From now on, the node is treated like any other node.
         scene.hear(&suspect(name, 3));
         scene.hear(&Message::Claim(alive(name, last, 4)));
         assert_eq!(state(&scene, name), Some((NodeState::Alive, 4, addr(last))));
@@ -128,9 +128,9 @@ fn a_false_last_incarnation_is_detected() {
 }
 
 proptest! {
-    /// Whatever is claimed about this node, its refutation is higher and leaves room.
+    /// No sequence of claims can lower the local incarnation or exhaust its headroom.
     #[test]
-    fn a_refutation_leaves_room(claims in proptest::collection::vec((0u8..3, any::<u32>(), 0..3 * REACH), 1..60)) {
+    fn refutation_keeps_incarnation_headroom(claims in proptest::collection::vec((0u8..3, any::<u32>(), 0..3 * REACH), 1..60)) {
         let mut scene = Scene::among(2);
         for (kind, wild, near) in claims {
             let before = own_incarnation(&scene);

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::model::StreamId;
 
-/// `count` addresses that don't answer.
+/// Generates `count` unresponsive addresses.
 fn silent(net: u8, count: usize) -> Vec<String> {
     let hosts = (0..count).map(|host| format!("10.{net}.{}.{}", host / 250, host % 250 + 1));
     hosts.collect()
@@ -30,7 +30,7 @@ fn ended(scene: &mut Scene) -> Vec<(u64, usize)> {
 }
 
 #[test]
-fn a_join_of_thousands_delays_nobody() {
+fn large_join_does_not_delay_other_joins() {
     let mut scene = Scene::new();
     let mut joins = Vec::new();
     for net in 1..=5 {
@@ -42,7 +42,7 @@ fn a_join_of_thousands_delays_nobody() {
         assert!(scene.dialled().len() <= 16);
     }
     assert!(scene.gossip.gauges().join_attempts <= 80);
-    // Another client's join and the node's own start at once.
+    // Another client's join and the node's own join both start immediately.
     scene.join(&["10.0.0.8"]);
     let to: Vec<SocketAddr> = scene.dialled().into_iter().map(|(_, to)| to).collect();
     assert_eq!(to, [addr(8)]);
@@ -51,7 +51,7 @@ fn a_join_of_thousands_delays_nobody() {
         .join(scene.now, JoinFor::Node, &["10.0.0.9".into()]);
     let to: Vec<SocketAddr> = scene.dialled().into_iter().map(|(_, to)| to).collect();
     assert_eq!(to, [addr(9)]);
-    // Everything that belongs to a join ends with it.
+    // Canceling a join releases all of its resources.
     for join in joins {
         scene.gossip.cancel_join(scene.now, join);
     }
@@ -70,7 +70,7 @@ fn a_join_of_thousands_delays_nobody() {
 }
 
 #[test]
-fn names_that_hang_hold_up_a_few_at_the_most() {
+fn hanging_lookups_block_only_other_client_lookups() {
     let mut scene = Scene::new();
     let names = |net: u8| -> Vec<String> {
         (0..100)
@@ -98,7 +98,7 @@ fn names_that_hang_hold_up_a_few_at_the_most() {
     // Neither does this name.
     scene.join(&["LocalHost:80"]);
     assert_eq!(scene.dialled()[0].1, ([127, 0, 0, 1], 80).into());
-    // A lookup can't be cancelled, so it counts until it returns.
+    // A lookup cannot be canceled, so it counts until it returns.
     scene.gossip.cancel_join(scene.now, joins[0]);
     assert_eq!(names_wanted(&mut scene), []);
     let result = Err("no such host".to_owned());
@@ -221,7 +221,7 @@ impl Crowd {
 
 proptest! {
     #[test]
-    fn every_join_ends_once_unless_it_is_given_up(steps in proptest::collection::vec(step(), 1..60)) {
+    fn every_join_completes_once_unless_canceled(steps in proptest::collection::vec(step(), 1..60)) {
         let (streams, names, joins) = Default::default();
         let mut crowd = Crowd { scene: Scene::new(), streams, names, joins };
         for step in steps {

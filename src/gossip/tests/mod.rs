@@ -54,12 +54,12 @@ impl Scene {
 
     fn configured(change: impl FnOnce(&mut GossipConfig)) -> Self {
         let mut scene = Self::drawing(change, StdRng::seed_from_u64(1));
-        // Members have told it of the cluster already.
+        // Skip the initial pull.
         scene.gossip.push_pulls.handle_first_contact();
         scene
     }
 
-    /// A new node with this source of random data.
+    /// Creates a new node with this random number generator.
     fn drawing(
         change: impl FnOnce(&mut GossipConfig),
         random: impl CryptoRng + Send + 'static,
@@ -77,7 +77,7 @@ impl Scene {
         }
     }
 
-    /// A node that knows `count` others: `n2` at 10.0.0.2 and so on.
+    /// Creates a node with `count` peers: `n2` at 10.0.0.2, and so on.
     fn among(count: u8) -> Self {
         Self::new().with_others(count)
     }
@@ -107,12 +107,12 @@ impl Scene {
         self
     }
 
-    /// Handles an event of the network.
+    /// Delivers a network event.
     fn tell(&mut self, event: NetworkEvent<'_>) {
         self.gossip.handle_network(self.now, event);
     }
 
-    /// A client joins these addresses.
+    /// Starts a client join to these addresses.
     fn join(&mut self, addresses: &[&str]) -> u64 {
         let addresses: Vec<String> = addresses.iter().map(|to| (*to).to_owned()).collect();
         self.gossip.join(self.now, JoinFor::Client, &addresses)
@@ -140,7 +140,7 @@ impl Scene {
     }
 
     fn handle_packet(&mut self, payload: &[u8]) {
-        // The address of somebody known.
+        // Use the address of a known host.
         self.handle_packet_from(addr(1), payload);
     }
 
@@ -162,7 +162,7 @@ impl Scene {
         messages
     }
 
-    /// The streams that the node opens, with their addresses, while all others answer its pings.
+    /// Acks all pings, and returns the streams that the node opens, with their addresses.
     fn dialled(&mut self) -> Vec<(StreamId, SocketAddr)> {
         let mut dialled = Vec::new();
         self.wait(Duration::ZERO);
@@ -193,7 +193,7 @@ impl Scene {
         }
     }
 
-    /// The nodes that it knows, itself included.
+    /// The node table, including the local node.
     fn nodes(&self) -> &NodeTable {
         &self.gossip.members.nodes
     }
@@ -203,7 +203,7 @@ impl Scene {
     }
 
     fn events(&mut self) -> Vec<GossipEvent> {
-        // Most tests are not about who has answered.
+        // Most tests are not concerned with verification.
         std::iter::from_fn(|| self.gossip.poll_event())
             .filter(|event| !matches!(event, GossipEvent::Verified(_)))
             .collect()
@@ -240,7 +240,7 @@ fn dead<'a>(node: &'a str, from: &'a str, incarnation: u32) -> Message<'a> {
     Message::Claim(Claim::dead(node, incarnation, from))
 }
 
-/// A ping of the node with this name, by `source`.
+/// Builds a ping for `node` from the sender in `source`.
 fn ping<'a>(node: &'a str, source: Ping<'a>) -> Message<'a> {
     let (seq, node) = (7, node.into());
     Message::Ping(Ping {

@@ -1,4 +1,4 @@
-//! The order of messages, and which of them are for newcomers.
+//! Tests of message order, and of which messages a new member receives.
 
 use super::*;
 

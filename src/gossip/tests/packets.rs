@@ -23,12 +23,12 @@ fn source(name: &str, last: u8) -> Ping<'_> {
 }
 
 #[test]
-fn the_dead_hear_nothing_but_that_they_are_dead() {
+fn dead_nodes_receive_only_their_own_dead_message() {
     let mut scene = Scene::quietly_among(3);
     for node in ["n3", "n4"] {
         scene.hear(&dead(node, "x", 1));
     }
-    // The broadcasts of their death have ended.
+    // Let the dead messages finish broadcasting.
     scene.wait(Duration::from_secs(5));
     scene.packets();
     scene.hear(&Message::Claim(alive("n5", 5, 1)));
@@ -42,7 +42,7 @@ fn the_dead_hear_nothing_but_that_they_are_dead() {
     };
     let heard = count(addr(2)) + count(addr(5));
     assert_eq!(heard as u32, Timing::LAN.retransmit_limit(5));
-    // Pings from them, or on behalf of others, are no exception.
+    // Acks to dead or unknown nodes carry no other broadcasts either.
     for last in [3, 4, 9] {
         let name = format!("n{last}");
         scene.hear(&ping("me", source(&name, last)));
@@ -65,7 +65,7 @@ fn the_dead_hear_nothing_but_that_they_are_dead() {
 }
 
 #[test]
-fn each_transmission_goes_to_another_node_while_there_are_others() {
+fn retransmissions_go_to_distinct_members() {
     // The limit is four transmissions for five nodes.
     let mut scene = Scene::quietly_among(4);
     for number in 0..100 {
@@ -82,9 +82,9 @@ fn each_transmission_goes_to_another_node_while_there_are_others() {
     }
 }
 
-/// Its address was another node's before.
+/// The node's address previously belonged to another node.
 #[test]
-fn news_for_another_node_are_not_heard() {
+fn packet_that_pings_another_node_is_dropped() {
     for (pinged, is_heard) in [("me", true), ("other", false)] {
         let mut scene = Scene::among(1);
         let ping = ping(pinged, Ping::default());
@@ -110,7 +110,7 @@ fn a_packet_is_filled_to_the_budget_and_not_beyond() {
         scene.hear(&Message::Claim(alive(&format!("n{last}"), last, 1)));
     }
     scene.commands();
-    // The broadcasts are of one length, so that some of these acks leave no byte over.
+    // The broadcasts have equal lengths, so some of these acks fill the packet exactly.
     let lengths = (0..100).map(|length| {
         scene.gossip.set_ack_payload(vec![0; length]);
         scene.hear(&ping("me", source("n99", 99)));
@@ -119,12 +119,12 @@ fn a_packet_is_filled_to_the_budget_and_not_beyond() {
             commands => panic!("{commands:?}"),
         }
     });
-    // The checksum is for nodes that are known to check it.
+    // The checksum is added only for nodes that are known to support it.
     assert_eq!(lengths.max(), Some(PACKET_BYTES_BUDGET - 5));
 }
 
 #[test]
-fn every_reason_to_refuse_a_packet_is_counted() {
+fn rejected_packets_are_counted_by_reason() {
     let mut scene = Scene::new();
     for packet in [
         &[244, 1, b'x', 0][..],
@@ -183,7 +183,7 @@ fn opened(scene: &mut Scene) -> Vec<(StreamId, SocketAddr)> {
 }
 
 #[test]
-fn a_large_broadcast_reaches_all_a_few_at_a_time() {
+fn large_broadcast_reaches_all_with_bounded_concurrency() {
     let mut scene = Scene::quietly_among(100);
     let options = BroadcastOptions {
         direct: true,
@@ -206,7 +206,7 @@ fn a_large_broadcast_reaches_all_a_few_at_a_time() {
 }
 
 #[test]
-fn who_does_not_answer_is_tried_a_few_times_and_holds_up_nobody() {
+fn unreachable_receiver_is_retried_without_blocking_others() {
     let mut scene = Scene::quietly_among(2);
     for (last, count) in [(2, 20), (3, 3)] {
         for _ in 0..count {
@@ -250,7 +250,7 @@ fn unresponsive_receiver_loses_its_oldest_messages_and_delays_no_other_receiver(
 }
 
 #[test]
-fn members_have_addresses_of_single_nodes() {
+fn member_address_must_be_unicast() {
     let mut scene = Scene::new();
     for ip in [[0, 0, 0, 0], [224, 0, 0, 251]] {
         scene.hear(&Message::Claim(Claim {
@@ -262,7 +262,7 @@ fn members_have_addresses_of_single_nodes() {
     assert_eq!(scene.gossip.counters().malformed, 2);
 }
 
-/// Random data that are the same for each node until its memory is set back. Then the system has others.
+/// A generator that is deterministic until a simulated rollback, and then returns fresh system randomness.
 struct SetBack {
     is_back: Arc<AtomicBool>,
     before: StdRng,
@@ -300,7 +300,7 @@ impl SetBack {
 }
 
 #[test]
-fn a_node_that_is_set_back_repeats_no_secret() {
+fn vm_rollback_repeats_no_nonce() {
     // Two continuations of the same memory, as after the virtual machine was cloned.
     let continuation = || {
         let envelope = EnvelopeConfig {
@@ -320,7 +320,7 @@ fn a_node_that_is_set_back_repeats_no_secret() {
         let mut secrets = vec![scene.gossip.unguessable().to_be_bytes().to_vec()];
         for command in scene.commands() {
             if let NetworkCommand::SendPacket { payload, .. } = command {
-                // The version of the encryption comes first.
+                // The nonce follows the encryption version byte.
                 secrets.push(payload[1..13].to_vec());
             }
         }
@@ -332,7 +332,7 @@ fn a_node_that_is_set_back_repeats_no_secret() {
 }
 
 #[test]
-fn messages_in_several_wrappings_are_heard() {
+fn nested_messages_are_handled() {
     let mut scene = Scene::new();
     // A compound of a compound, with an alive message and a ping in it.
     let alive = Message::Claim(alive("n2", 2, 1)).to_bytes();
@@ -349,8 +349,8 @@ fn messages_in_several_wrappings_are_heard() {
     assert_eq!(acks, 1);
 }
 
-/// How often others are still told of the death of this node.
-fn tellings_of_the_death(scene: &mut Scene, node: &str, last: u8) -> usize {
+/// Counts how often other members are still sent the dead message about `node`.
+fn dead_message_transmissions(scene: &mut Scene, node: &str, last: u8) -> usize {
     scene.packets();
     scene.wait(Duration::from_secs(2));
     let messages = scene.packets();
@@ -362,7 +362,7 @@ fn tellings_of_the_death(scene: &mut Scene, node: &str, last: u8) -> usize {
 }
 
 #[test]
-fn pings_of_strangers_use_up_no_news_and_those_of_a_member_one_transmission() {
+fn pings_cannot_exhaust_retransmit_budget() {
     let ask = |scene: &mut Scene, node: &str, last: u8| {
         for seq in 0..100 {
             let source = Ping {
@@ -384,12 +384,12 @@ fn pings_of_strangers_use_up_no_news_and_those_of_a_member_one_transmission() {
         scene.wait(Duration::from_secs(5));
         scene.hear(&dead);
         ask(&mut scene, who, last);
-        let tellings = tellings_of_the_death(&mut scene, "n2", 2);
+        let tellings = dead_message_transmissions(&mut scene, "n2", 2);
         assert!(left.contains(&tellings), "{who} at {last}: {tellings}");
     }
 }
 
-/// A message of several.
+/// Encodes a compound message.
 fn compound(parts: &[Vec<u8>]) -> Vec<u8> {
     let mut out = vec![7, parts.len() as u8];
     for part in parts {
@@ -412,7 +412,7 @@ fn pings(count: usize) -> Vec<u8> {
 }
 
 #[test]
-fn a_packet_with_too_many_messages_is_dropped_from_there_on() {
+fn messages_beyond_packet_limit_are_dropped() {
     let mut scene = Scene::new();
     // All pings of the fullest packet that Serf can send are answered.
     scene.handle_packet(&pings(255));
@@ -431,7 +431,7 @@ fn a_packet_with_too_many_messages_is_dropped_from_there_on() {
 }
 
 #[test]
-fn timers_that_are_due_at_once_have_more_than_one_turn() {
+fn timer_burst_spans_multiple_iterations() {
     let mut scene = Scene::quietly_among(2);
     // Indirect pings for one node, all without an ack.
     for seq in 0..20 {
@@ -461,9 +461,9 @@ fn timers_that_are_due_at_once_have_more_than_one_turn() {
     assert!(nacks >= 20, "{nacks}");
 }
 
-/// Anybody can name any address in a packet.
+/// The reply address in a packet can be spoofed.
 #[test]
-fn an_address_that_is_no_member_s_gets_hardly_more_than_who_names_it_sends() {
+fn spoofed_reply_address_gets_bounded_amplification() {
     let forged = source("x", 66);
     let mut pings = compound(&vec![ping("me", forged.clone()).to_bytes(); 50]);
     pings = Envelope::new(EnvelopeConfig::default())
@@ -506,9 +506,9 @@ fn an_address_that_is_no_member_s_gets_hardly_more_than_who_names_it_sends() {
     }
 }
 
-/// A node that is alone looks for who pings it, as that one may know it from before a restart.
+/// A lone node pings back unknown senders, which may know it from before a restart.
 #[test]
-fn who_has_left_is_not_looked_for_because_of_a_last_ping() {
+fn ping_from_left_member_triggers_no_reconnect() {
     let mut scene = Scene::quietly_among(1);
     scene.hear(&dead("n2", "n2", 1));
     scene.packets();
@@ -521,7 +521,7 @@ fn who_has_left_is_not_looked_for_because_of_a_last_ping() {
     }
 }
 
-/// Anybody can ping in the name of a node of the snapshot.
+/// A ping in the name of a node from the snapshot can be spoofed.
 #[test]
 fn a_ping_does_not_replace_a_known_address() {
     let mut scene = Scene::new();
@@ -529,7 +529,7 @@ fn a_ping_does_not_replace_a_known_address() {
         .gossip
         .note_gone(scene.now, "n2".into(), addr(2), false, Some(true));
     scene.hear(&ping("me", source("n2", 66)));
-    // The answer.
+    // Discard the ack.
     scene.packets();
     scene.wait(Duration::from_secs(5));
     let asked: BTreeSet<_> = scene.packets().into_iter().map(|(to, _)| to).collect();

@@ -41,7 +41,7 @@ fn last(addr: SocketAddr) -> u8 {
 }
 
 #[test]
-fn an_answered_probe_tells_the_round_trip() {
+fn acked_probe_reports_round_trip_time() {
     let mut scene = Scene::among(1);
     let (to, seq) = next_probe(&mut scene);
     assert_eq!(to, addr(2));
@@ -71,7 +71,7 @@ fn an_answered_probe_tells_the_round_trip() {
 }
 
 #[test]
-fn a_silent_node_is_asked_for_by_others_and_over_tcp_then_suspected() {
+fn silent_node_is_probed_indirectly_then_suspected() {
     for (nacks, penalty) in [(0, 3), (2, 1), (3, 0), (9, 0)] {
         let mut scene = Scene::among(6);
         let (target, seq) = next_probe(&mut scene);
@@ -106,9 +106,9 @@ fn a_silent_node_is_asked_for_by_others_and_over_tcp_then_suspected() {
 }
 
 #[test]
-fn a_probe_that_takes_longer_is_followed_by_the_next_one_at_once() {
+fn overrunning_probe_is_followed_immediately() {
     let mut scene = Scene::among(2);
-    // It has to refute, so it takes itself for slow.
+    // Refuting a suspicion worsens the health score, which lengthens the probe.
     scene.hear(&suspect("me", 1));
     next_probe(&mut scene);
     for (millis, probes) in [(1900, 1), (100, 2)] {
@@ -118,7 +118,7 @@ fn a_probe_that_takes_longer_is_followed_by_the_next_one_at_once() {
 }
 
 #[test]
-fn an_answer_through_others_is_an_answer() {
+fn indirect_ack_completes_probe() {
     let mut scene = Scene::among(6);
     let (target, seq) = next_probe(&mut scene);
     scene.wait(Duration::from_millis(550));
@@ -130,7 +130,7 @@ fn an_answer_through_others_is_an_answer() {
 }
 
 #[test]
-fn an_answer_over_tcp_is_an_answer() {
+fn tcp_ack_completes_probe() {
     let mut scene = Scene::among(1);
     let (target, seq) = next_probe(&mut scene);
     scene.wait(Duration::from_millis(500));
@@ -156,7 +156,7 @@ fn an_answer_over_tcp_is_an_answer() {
     assert_eq!(state(&scene, last(target)), NodeState::Alive);
     assert_eq!(scene.gossip.health_score(), 0);
     assert_eq!(scene.gossip.counters().probes_tcp, 1);
-    // From now on it gets events over streams too, whoever sent them.
+    // From now on, the member also gets events over streams, including forwarded events.
     scene.commands();
     let options = BroadcastOptions::default();
     scene
@@ -174,7 +174,7 @@ fn an_unsent_ping_counts_as_failed() {
     let (to, _) = next_probe(&mut scene);
     let error = "network is unreachable".to_owned();
     scene.tell(NetworkEvent::PacketFailed { to, error });
-    // Indirect probes start at once.
+    // Indirect probes start immediately.
     let asked = scene
         .packets()
         .into_iter()
@@ -185,7 +185,7 @@ fn an_unsent_ping_counts_as_failed() {
 }
 
 #[test]
-fn a_late_turn_blames_nobody() {
+fn local_stall_suspects_no_member() {
     let mut scene = Scene::among(3);
     let (target, _) = next_probe(&mut scene);
     // The process was suspended, so all timers are due at once.
@@ -197,7 +197,7 @@ fn a_late_turn_blames_nobody() {
 }
 
 #[test]
-fn who_is_a_little_late_is_busy() {
+fn small_lag_worsens_health_score() {
     let mut scene = Scene::quietly_among(3);
     for (millis, score) in [(100, 0), (130, 1), (130, 2)] {
         let due = scene.gossip.poll_timeout().unwrap();
@@ -208,7 +208,7 @@ fn who_is_a_little_late_is_busy() {
 }
 
 #[test]
-fn a_suspicion_ends_in_death_and_sooner_when_confirmed() {
+fn suspicion_expires_sooner_when_confirmed() {
     for (confirmed, seconds) in [(false, 24), (true, 4)] {
         let mut scene = Scene::quietly_among(5);
         scene.hear(&suspect("n2", 1));
@@ -223,7 +223,7 @@ fn a_suspicion_ends_in_death_and_sooner_when_confirmed() {
 }
 
 #[test]
-fn suspicions_wait_when_this_node_was_held_up() {
+fn local_stall_extends_suspicions() {
     let mut scene = Scene::among(3);
     scene.hear(&suspect("n2", 1));
     scene.now += Duration::from_secs(100);
@@ -235,7 +235,7 @@ fn suspicions_wait_when_this_node_was_held_up() {
 }
 
 #[test]
-fn pings_are_answered_to_where_they_say() {
+fn ack_goes_to_reply_address() {
     let mut scene = Scene::among(1);
     scene.gossip.set_ack_payload(b"here".to_vec());
     scene.hear(&Message::Claim(alive("n5", 5, 1)));
@@ -266,7 +266,7 @@ fn pings_are_answered_to_where_they_say() {
 }
 
 #[test]
-fn pings_for_others_are_passed_on_and_their_silence_told() {
+fn indirect_ping_relays_ack_or_sends_nack() {
     let mut scene = Scene::among(1);
     let ask = Message::IndirectPing(Ping {
         seq: 70,
@@ -293,7 +293,7 @@ fn pings_for_others_are_passed_on_and_their_silence_told() {
     scene.wait(Duration::from_millis(600));
     assert!(!scene.packets().iter().any(|(to, _)| *to == addr(5)));
     let seq = own(&mut scene);
-    // It has as long to answer as any probe.
+    // The target gets the full probe timeout to ack.
     scene.wait(Timing::LAN.probe_timeout - Duration::from_millis(10));
     assert!(!scene.packets().iter().any(|(to, _)| *to == addr(5)));
     scene.wait(Duration::from_millis(20));
@@ -305,7 +305,7 @@ fn pings_for_others_are_passed_on_and_their_silence_told() {
 }
 
 #[test]
-fn a_node_has_moved_if_it_does_not_answer_at_its_old_address_for_a_while() {
+fn move_is_accepted_once_old_address_is_silent() {
     for (old_answers, place) in [(false, addr(7)), (true, addr(2))] {
         let mut scene = Scene::quietly_among(2);
         scene.hear(&Message::Claim(alive("n2", 7, 2)));
@@ -325,7 +325,7 @@ fn a_node_has_moved_if_it_does_not_answer_at_its_old_address_for_a_while() {
 }
 
 #[test]
-fn a_node_alone_sleeps() {
+fn lone_node_has_no_timers() {
     let mut scene = Scene::new();
     assert_eq!(scene.gossip.poll_timeout(), None);
     scene.broadcast(Queue::Intents, b"x");

@@ -1,11 +1,11 @@
-//! Tests of what a node remembers of probes that were not answered as they should.
+//! Tests of the journal entries for degraded probes.
 
 use super::probes::next_probe;
 use super::*;
-use crate::gossip::diagnostics::journal::{Answer, Note, Tcp};
+use crate::gossip::diagnostics::journal::{AckPath, Note, Tcp};
 
-/// The answers to the probes of a node, and how far TCP came.
-fn remembered(scene: &Scene, at: SocketAddr) -> Vec<(Answer, Tcp)> {
+/// The recorded UDP and TCP outcomes of the probes of a node.
+fn remembered(scene: &Scene, at: SocketAddr) -> Vec<(AckPath, Tcp)> {
     let node = scene.nodes().iter();
     let mut node = node.filter(|node| node.info.socket_addr() == at);
     let name = node.next().unwrap().info.name.clone();
@@ -23,7 +23,7 @@ fn sealed(scene: &Scene, message: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn how_far_a_probe_came_is_remembered() {
+fn journal_records_tcp_outcome_of_probe() {
     type Act = fn(&mut Scene, StreamId);
     let connect: Act = |scene, stream| scene.tell(NetworkEvent::Connected { stream });
     let cases: [(Act, Tcp); 6] = [
@@ -68,18 +68,18 @@ fn how_far_a_probe_came_is_remembered() {
         scene.wait(Duration::from_millis(500));
         act(&mut scene, StreamId::opened(0));
         scene.wait(Duration::from_millis(500));
-        assert_eq!(remembered(&scene, target), [(Answer::None, tcp)]);
+        assert_eq!(remembered(&scene, target), [(AckPath::None, tcp)]);
     }
 }
 
 #[test]
-fn answers_that_come_late_or_by_way_of_others_are_remembered() {
+fn journal_records_late_and_relayed_acks() {
     let mut scene = Scene::among(6);
     for (after, from, answer) in [
         (300, None, None),
-        (600, None, Some(Answer::Late)),
-        (600, Some(addr(9)), Some(Answer::Relayed)),
-        (1100, None, Some(Answer::Late)),
+        (600, None, Some(AckPath::Late)),
+        (600, Some(addr(9)), Some(AckPath::Relayed)),
+        (1100, None, Some(AckPath::Late)),
     ] {
         let (target, seq) = next_probe(&mut scene);
         let before = remembered(&scene, target).len();
@@ -93,7 +93,7 @@ fn answers_that_come_late_or_by_way_of_others_are_remembered() {
 }
 
 #[test]
-fn states_are_compared_with_a_member_that_answers_itself() {
+fn push_pull_with_target_requires_direct_ack() {
     for (from, compares) in [(None, true), (Some(addr(9)), false)] {
         let mut scene = Scene::among(6);
         let (target, seq) = next_probe(&mut scene);

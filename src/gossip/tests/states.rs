@@ -27,7 +27,7 @@ pub(super) fn refutation(scene: &mut Scene) -> Option<u32> {
 }
 
 #[test]
-fn accusations_against_oneself_are_refuted() {
+fn accusations_against_local_node_are_refuted() {
     let mut scene = Scene::among(2);
     scene.hear(&suspect("me", 5));
     assert_eq!(refutation(&mut scene), Some(6));
@@ -42,9 +42,9 @@ fn accusations_against_oneself_are_refuted() {
     assert_eq!(state(&scene, "me"), Some((NodeState::Alive, 41, addr(1))));
 }
 
-/// It was lost, or reached only nodes that don't reach the accuser.
+/// The refutation was lost, or reached only nodes that cannot reach the accuser.
 #[test]
-fn who_has_not_heard_a_refutation_hears_it_again() {
+fn stale_accusation_repeats_refutation() {
     let mut scene = Scene::among(2);
     scene.hear(&suspect("me", 5));
     assert_eq!(refutation(&mut scene), Some(6));
@@ -56,7 +56,7 @@ fn who_has_not_heard_a_refutation_hears_it_again() {
 }
 
 #[test]
-fn whatever_is_said_of_a_node_each_packet_to_it_says_so() {
+fn packet_to_accused_node_includes_accusation() {
     for (claim, state) in [
         (suspect("n2", 1), NodeState::Suspect),
         (dead("n2", "n3", 1), NodeState::Dead),
@@ -64,7 +64,7 @@ fn whatever_is_said_of_a_node_each_packet_to_it_says_so() {
     ] {
         let mut scene = Scene::quietly_among(5);
         scene.hear(&claim);
-        // The broadcasts of it have ended.
+        // Let the claim finish broadcasting.
         scene.wait(Duration::from_secs(5));
         scene.packets();
         let source = Ping {
@@ -87,7 +87,7 @@ fn whatever_is_said_of_a_node_each_packet_to_it_says_so() {
 }
 
 #[test]
-fn impossible_claims_are_not_believed() {
+fn invalid_claims_are_ignored() {
     let mut scene = Scene::new();
     let long = vec![0; 513];
     let wrong = |versions| Claim {
@@ -128,7 +128,7 @@ fn impossible_claims_are_not_believed() {
 }
 
 #[test]
-fn new_meta_data_are_told_everywhere_and_news_only_once() {
+fn metadata_is_broadcast_but_emitted_only_on_change() {
     let mut scene = Scene::among(2);
     let token = BroadcastToken(1);
     scene.gossip.set_meta(scene.now, b"other", token);
@@ -138,13 +138,13 @@ fn new_meta_data_are_told_everywhere_and_news_only_once() {
     assert_eq!(refutation(&mut scene), Some(2));
     scene.wait(Duration::from_secs(2));
     assert!(scene.events().contains(&GossipEvent::BroadcastDone(token)));
-    // The same meta data are broadcast again, but this is not a change.
+    // Identical metadata is broadcast again, but emits no event.
     scene.gossip.set_meta(scene.now, b"other", token);
     assert_eq!(scene.events(), []);
 }
 
 #[test]
-fn new_meta_does_not_bring_back_who_left() {
+fn metadata_change_after_leave_is_not_broadcast() {
     let mut scene = Scene::among(2);
     let [leave, meta] = [1, 2].map(BroadcastToken);
     scene.gossip.leave(scene.now, leave);
@@ -159,7 +159,7 @@ fn new_meta_does_not_bring_back_who_left() {
 }
 
 #[test]
-fn a_node_without_versions_is_kept_to_oneself() {
+fn node_without_versions_is_not_gossiped() {
     use super::exchanges::{accept, node, push_pull, read, receive, written};
     use crate::gossip::codec::stream::{StreamEnd, StreamMessage};
     let mut scene = Scene::quietly_among(1);
@@ -248,7 +248,7 @@ fn a_node_that_moves_leaves_its_former_address_and_returns() {
             (before + 3, here)
         ]
     );
-    // Those who have not heard it yet are not in conflict with this node.
+    // A stale claim for the former address is not a name conflict.
     scene.hear(&Message::Claim(alive("me", 1, before)));
     assert_eq!(scene.events(), []);
     scene.hear(&Message::Claim(alive("me", 1, before + 4)));

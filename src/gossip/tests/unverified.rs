@@ -1,9 +1,9 @@
-//! Tests of unverified nodes: invented nodes take bounded memory, for a limited time.
+//! Tests of unverified nodes: spoofed members take bounded memory, for a limited time.
 
 use super::*;
 use crate::gossip::codec::message::Ack;
 
-/// Few enough invented nodes to be left to the usual probes.
+/// A number of spoofed members that regular probes can handle.
 const FEW: usize = 512;
 
 fn limited(count: usize, bytes: usize) -> Scene {
@@ -32,7 +32,7 @@ fn short(number: u32) -> String {
     format!("x{number}")
 }
 
-/// Advances the clock while the nodes at matching addresses answer.
+/// Advances the clock while the nodes at matching addresses ack their pings.
 fn live(scene: &mut Scene, time: Duration, answers: impl Fn(SocketAddr) -> bool) {
     let end = scene.now + time;
     while scene.now < end {
@@ -57,7 +57,7 @@ fn names_forgotten(scene: &mut Scene) -> Vec<String> {
 }
 
 #[test]
-fn of_too_many_unverified_nodes_some_are_forgotten_and_nobody_who_answered() {
+fn unverified_limit_evicts_only_unverified_nodes() {
     let mut scene = limited(100, 1 << 30);
     live(&mut scene, Duration::from_secs(3), |to| to == addr(2));
     assert!(scene.gossip.has_answered("n2") && scene.gossip.unverified() == 0);
@@ -91,7 +91,7 @@ fn unverified_nodes_are_bounded_in_bytes() {
 }
 
 #[test]
-fn invented_nodes_go_within_minutes() {
+fn spoofed_members_are_removed_within_minutes() {
     let mut scene = limited(16_384, 1 << 30);
     live(&mut scene, Duration::from_secs(3), |to| to == addr(2));
     invent(&mut scene, 0..2000, short);
@@ -102,7 +102,7 @@ fn invented_nodes_go_within_minutes() {
 }
 
 #[test]
-fn they_go_from_a_node_that_knows_nobody_else_too() {
+fn lone_node_removes_spoofed_members() {
     let mut scene = Scene::new();
     invent(&mut scene, 0..2000, short);
     let waited = wait_for_calm(&mut scene, |_| false);
@@ -133,9 +133,9 @@ fn assert_calm(scene: &Scene) {
     assert!(resources.timers < 2 * FEW, "{resources:?}");
 }
 
-/// In a cluster that starts all at once, hundreds of nodes would otherwise ping hundreds.
+/// Otherwise, in a join storm, hundreds of nodes would each ping hundreds of members.
 #[test]
-fn nodes_that_answer_are_left_to_the_usual_probes() {
+fn responsive_unverified_nodes_trigger_no_sweep() {
     let mut scene = limited(16_384, 1 << 30);
     invent(&mut scene, 0..2000, short);
     scene.packets();
@@ -150,7 +150,7 @@ fn nodes_that_answer_are_left_to_the_usual_probes() {
 }
 
 #[test]
-fn an_ack_that_was_not_asked_for_makes_nobody_known() {
+fn unsolicited_ack_verifies_no_node() {
     let mut scene = limited(16_384, 1 << 30);
     invent(&mut scene, 0..2000, short);
     for seq in 0..5000 {
@@ -161,7 +161,7 @@ fn an_ack_that_was_not_asked_for_makes_nobody_known() {
 }
 
 #[test]
-fn news_reach_those_who_live_as_often_as_if_nobody_were_invented() {
+fn spoofed_members_do_not_dilute_gossip() {
     for invented in [60, 4000] {
         let mut scene = Scene::quietly_among(3);
         let known = ["n2", "n3", "n4"];
@@ -189,7 +189,7 @@ fn news_reach_those_who_live_as_often_as_if_nobody_were_invented() {
 }
 
 #[test]
-fn who_fails_without_an_answer_comes_back_only_with_one() {
+fn unresponsive_member_returns_only_after_ack() {
     let mut scene = Scene::quietly_among(2);
     scene.hear(&dead("n2", "n3", 1));
     scene.events();

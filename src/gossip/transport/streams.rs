@@ -16,7 +16,7 @@ use std::net::SocketAddr;
 use log::{debug, error};
 
 use super::deadline::Progress;
-use crate::gossip::action::{Action, Broken, Exchange, Purpose, Received};
+use crate::gossip::action::{Action, Exchange, FailedStream, Purpose, Received};
 use crate::gossip::codec::envelope::Compression;
 use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::{ErrorMessage, PushPullHeader};
@@ -30,7 +30,7 @@ use crate::gossip::timing::Timer;
 use crate::model::{NO_HTTP, NetworkCommand, StreamId, is_http, no_rpc};
 use crate::util::timer_wheel::TimerKey;
 
-/// The most inbound streams, if the memory budget allows that many connections.
+/// Maximum number of inbound streams, if the memory budget allows that many connections.
 pub const ACCEPTED_MAX: usize = 512;
 /// Streams that hold at most this many bytes are exempt from the memory limit, so that pings always get through.
 const LITTLE_BYTES: usize = 4 * 1024;
@@ -38,13 +38,13 @@ const LITTLE_BYTES: usize = 4 * 1024;
 /// What a stream is waiting for.
 #[derive(Debug)]
 enum Role {
-    /// This node opened it, and waits for the answer.
+    /// An outbound stream that awaits the response.
     Opened(Purpose),
-    /// The other node opened it. Its message is not complete yet.
+    /// An inbound stream whose message is incomplete.
     Accepted,
-    /// That message waits for this node's answer.
+    /// An inbound stream whose message awaits this node's response.
     Answering,
-    /// Only written bytes are still to be flushed.
+    /// The stream only has to flush its written bytes.
     Closing,
 }
 
@@ -54,7 +54,7 @@ struct Stream {
     reader: StreamReader,
     peer: SocketAddr,
     connected: bool,
-    /// How far an attempt to reach a node came, if its end does not tell.
+    /// The outcome of the connection attempt, if it cannot be inferred from how the stream ended.
     outcome: Option<Tcp>,
     timer: TimerKey,
     progress: Progress,
@@ -64,12 +64,12 @@ struct Stream {
     written: usize,
     /// Whether nothing was received.
     silent: bool,
-    /// The network has ended it, with an optional error. Bytes received before are still to be processed.
+    /// Set once the connection has closed, with an optional error. Buffered input must still be processed.
     ended: Option<Option<String>>,
 }
 
 impl Stream {
-    /// How far this attempt to reach a node came that did not succeed.
+    /// Classifies a failed connection attempt.
     fn outcome(&self, reason: Reason) -> Tcp {
         match (self.outcome, reason) {
             (Some(outcome), _) => outcome,
@@ -85,11 +85,11 @@ impl Stream {
 #[derive(Default)]
 pub(crate) struct Streams {
     streams: HashMap<StreamId, Stream>,
-    /// Streams with unprocessed bytes, which wait for the next turn.
+    /// Streams whose unprocessed input is deferred to the next event loop iteration.
     busy: VecDeque<StreamId>,
     /// Large messages that are being compressed, each with the streams that it is for.
     compressing: VecDeque<(Compression, Vec<StreamId>)>,
-    /// What the delegate says of this node in acks.
+    /// The delegate's payload for TCP acks, which answer nonce challenges.
     pub(crate) presence: Vec<u8>,
 }
 
@@ -99,7 +99,7 @@ impl Streams {
         self.streams.len()
     }
 
-    /// Bytes held for them.
+    /// Bytes buffered by all stream readers.
     pub(crate) fn held(&self) -> usize {
         self.streams
             .values()
@@ -125,7 +125,7 @@ impl Streams {
         !self.busy.is_empty() || self.is_compressing()
     }
 
-    /// Whether this node joins by the push/pull that it began on this stream; `None` if there is none.
+    /// Whether the outbound push/pull on this stream is a join; `None` if the stream is not an outbound push/pull.
     pub(crate) fn joins(&self, id: StreamId) -> Option<bool> {
         match &self.streams.get(&id)?.role {
             Role::Opened(Purpose::Exchange(exchange)) => {
@@ -135,7 +135,7 @@ impl Streams {
         }
     }
 
-    /// The member with which this node has begun a periodic push/pull on this stream.
+    /// The peer's name, if this stream is an outbound periodic push/pull.
     pub(crate) fn partner(&self, id: StreamId) -> Option<&str> {
         match &self.streams.get(&id)?.role {
             Role::Opened(Purpose::Exchange(Exchange::Periodic(name))) => Some(name),
@@ -208,7 +208,7 @@ impl Streams {
         }
     }
 
-    /// Forgets a stream, and resets it unless the network has ended it.
+    /// Removes a stream, and resets the connection if it is still open.
     pub(crate) fn abandon(&mut self, cx: &mut Context, id: StreamId) {
         self.take(cx, id);
     }
@@ -227,7 +227,7 @@ impl Streams {
         self.finish(cx, id);
     }
 
-    /// Closes a stream, and returns what it was for.
+    /// Closes a stream and returns its previous role.
     fn finish(&mut self, cx: &mut Context, id: StreamId) -> Option<Role> {
         let stream = self.streams.get_mut(&id)?;
         if stream.ended.is_some() {
@@ -322,7 +322,7 @@ impl Streams {
         }
     }
 
-    /// Handles that a stream is open: it asks its question.
+    /// Sends the request once an outbound stream is connected.
     pub(crate) fn handle_connected(&mut self, cx: &mut Context, id: StreamId) {
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
@@ -362,7 +362,7 @@ impl Streams {
         }
     }
 
-    /// Handles received bytes, while so many are held for other purposes.
+    /// Handles received bytes. `held_elsewhere` is the part of the memory budget that push/pulls are using.
     pub(crate) fn handle_received(
         &mut self,
         cx: &mut Context,
@@ -402,7 +402,7 @@ impl Streams {
                     "received an HTTP request on the gossip port; HTTP is served on http_addr";
                 self.fail(cx, id, Reason::of(&error), text);
             }
-            // The client ends the stream: Serf's may miss the answer if it ends at once.
+            // Let the client close the stream, because Serf's client may miss the response if the server closes immediately.
             Err(error) => match no_rpc(bytes, "gossip", "rpc_addr, by default port 7373") {
                 Some(answer) => {
                     // One reply is enough, and the reader must not keep what it has rejected.
@@ -439,7 +439,7 @@ impl Streams {
         self.fail(cx, id, Reason::TooMany, error);
     }
 
-    /// Continues with the stream that has waited longest.
+    /// Resumes decoding the stream that has waited longest.
     pub(crate) fn continue_reading(&mut self, cx: &mut Context, held_elsewhere: usize) {
         if let Some(id) = self.busy.pop_front() {
             self.handle_received(cx, id, &[], held_elsewhere);
@@ -447,7 +447,7 @@ impl Streams {
         }
     }
 
-    /// Passes on a complete message, if it belongs on this stream.
+    /// Dispatches a complete message if its type is valid for the stream's role.
     fn deliver(&mut self, cx: &mut Context, id: StreamId, message: StreamMessage) {
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
@@ -500,7 +500,7 @@ impl Streams {
         })));
     }
 
-    /// Handles that no program listens where this node wanted to open a stream.
+    /// Handles a refused connection.
     pub(crate) fn handle_refused(&mut self, cx: &mut Context, id: StreamId) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.outcome = Some(Tcp::Refused);
@@ -508,7 +508,7 @@ impl Streams {
         }
     }
 
-    /// Handles that the network has ended a stream.
+    /// Handles a connection that was closed or failed.
     pub(crate) fn handle_ended(&mut self, cx: &mut Context, id: StreamId, error: Option<String>) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.ended = Some(error);
@@ -581,7 +581,7 @@ impl Streams {
         self.close(cx, id);
     }
 
-    /// Handles a stream that ended before it served its purpose.
+    /// Handles a stream that failed before completing its exchange.
     fn give_up(&mut self, cx: &mut Context, id: StreamId, reason: Reason, error: &str) {
         let Some(stream) = self.take(cx, id) else {
             return;
@@ -591,7 +591,7 @@ impl Streams {
         match stream.role {
             Role::Opened(purpose) => {
                 count_failed(cx, id, to, reason);
-                cx.act(Action::GiveUp(Box::new(Broken {
+                cx.act(Action::GiveUp(Box::new(FailedStream {
                     stream: id,
                     to,
                     purpose,
@@ -624,7 +624,7 @@ fn count_failed(cx: &mut Context, id: StreamId, from: SocketAddr, reason: Reason
         // These are counted as refusals only.
         Reason::TooMany | Reason::NotAllowed => {}
     }
-    // A node that can't be reached has not sent anything wrong.
+    // An unreachable node has not sent anything invalid.
     if id.is_accepted() || reason != Reason::Unfinished {
         cx.refusals.add(from, STREAM, reason);
     }

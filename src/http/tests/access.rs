@@ -5,14 +5,14 @@ use crate::rpc::FAILED_AUTHS_MAX;
 
 const STATUS: &str = "GET /v1/agent/members";
 
-/// What only browsers send.
+/// Headers that only browsers send.
 const BROWSERS: [&str; 2] = [
     "Accept-Language: en\r\n",
     "User-Agent: Mozilla/5.0 (X11)\r\n",
 ];
 
 #[test]
-fn a_key_is_asked_for_everything_but_the_page() {
+fn token_is_required_except_for_status_page() {
     let mut scene = Scene::with_key("secret");
     let refused = scene.request(STATUS, "", "");
     assert_eq!(refused.status, 403);
@@ -24,7 +24,7 @@ fn a_key_is_asked_for_everything_but_the_page() {
         ("Authorization: Bearer secre\r\n", 403),
         ("Authorization: Bearer\r\n", 403),
         ("Authorization: Basic secret\r\n", 403),
-        // The password is for a proxy.
+        // The Basic credentials are meant for a proxy.
         (
             "X-Consul-Token: secret\r\nAuthorization: Basic eDp5\r\n",
             200,
@@ -38,13 +38,13 @@ fn a_key_is_asked_for_everything_but_the_page() {
         assert_eq!(scene.request(STATUS, header, "").status, status, "{header}");
     }
     assert_eq!(scene.request("GET /ui/", "", "").status, 200);
-    // Without the key nothing happens.
+    // Without the auth token, the request has no effect.
     assert_eq!(scene.request("PUT /v1/agent/leave", "", "").status, 403);
     assert!(!scene.node.has_ended());
 }
 
 #[test]
-fn pages_of_other_sites_are_refused() {
+fn cross_site_requests_are_rejected() {
     let mut scene = Scene::new();
     for (line, headers, status) in [
         (STATUS, "Sec-Fetch-Site: same-origin\r\n", 200),
@@ -73,11 +73,11 @@ fn pages_of_other_sites_are_refused() {
             "Origin: http://evil.example\r\n",
             403,
         ),
-        // A form that an old browser sends says nothing of its page.
+        // An old browser submits a form without identifying its origin.
         ("POST /v1/agent/leave", BROWSERS[0], 403),
         ("POST /v1/agent/leave", BROWSERS[1], 403),
         ("POST /v1/event/fire/x", "", 200),
-        // A proxy passes on its own address as the host.
+        // A proxy may forward its upstream address as the host.
         (
             "PUT /v1/event/fire/x",
             "Sec-Fetch-Site: same-origin\r\nOrigin: https://any.example\r\n",
@@ -96,7 +96,7 @@ fn pages_of_other_sites_are_refused() {
 }
 
 #[test]
-fn a_name_that_points_here_is_not_enough() {
+fn dns_rebinding_hosts_are_rejected() {
     let ask = |scene: &mut Scene, host: &str| {
         let statuses = BROWSERS.map(|browser| {
             let request = format!("{STATUS} HTTP/1.1\r\nHost: {host}\r\n{browser}\r\n");
@@ -122,19 +122,19 @@ fn a_name_that_points_here_is_not_enough() {
     ] {
         assert_eq!(ask(&mut scene, host), status, "{host}");
     }
-    // Programs use names of services and aliases.
+    // Non-browser clients may use service names and aliases.
     let request = format!("{STATUS} HTTP/1.1\r\nHost: serf.service\r\nUser-Agent: curl/8\r\n\r\n");
     assert_eq!(scene.ask(&request).status, 200);
-    // A client with the key may send any host name.
+    // A client with the auth token may send any hostname.
     let mut scene = Scene::with_key("secret");
     let key = "Authorization: Bearer secret\r\n";
     let request = format!("{STATUS} HTTP/1.1\r\nHost: any.example\r\n{key}\r\n");
     assert_eq!(scene.ask(&request).status, 200);
 }
 
-/// The metrics page needs no key, so its host name is checked even if there is one.
+/// The metrics page is unauthenticated, so its `Host` header is checked even if an auth token is configured.
 #[test]
-fn the_metrics_page_is_not_for_pages_of_other_names() {
+fn metrics_page_rejects_unknown_hosts_from_browsers() {
     for mut scene in [Scene::new(), Scene::with_key("secret")] {
         for (host, status) in [
             ("10.0.0.1:9102", 200),
@@ -157,7 +157,7 @@ fn the_metrics_page_is_not_for_pages_of_other_names() {
 }
 
 #[test]
-fn wrong_keys_are_counted_and_limited_as_over_rpc() {
+fn http_auth_failures_are_counted_and_limited() {
     let mut scene = Scene::with_key("secret");
     let id = scene.connect();
     let guess = request(STATUS, "Authorization: Bearer guess\r\n", "");
@@ -173,7 +173,7 @@ fn wrong_keys_are_counted_and_limited_as_over_rpc() {
 }
 
 #[test]
-fn a_client_too_many_is_refused_until_another_goes() {
+fn client_over_limit_gets_429_until_slot_frees() {
     let mut scene = Scene::with(rpc::Config {
         clients_max: 1,
         ..rpc::Config::default()

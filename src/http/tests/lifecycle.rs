@@ -1,22 +1,22 @@
-//! The limits of clients, and their ends.
+//! Client limits, timeouts and disconnects.
 
 use super::*;
 use crate::fleet::Fleet;
 use crate::http::queries::QueryReplies;
-use crate::http::response::Form;
+use crate::http::response::ResponseOptions;
 use crate::model::{Member, RpcFigures};
 
 const MEMBERS: &str = "GET /v1/agent/members HTTP/1.1\r\nHost: ::1\r\n\r\n";
-/// A small budget for everything that waits for clients, in bytes.
+/// A small memory budget for client buffers, in bytes.
 const MEMORY: usize = 300 * 1024;
 
-/// What waits for all clients, in bytes.
+/// Returns the total size of all client buffers, in bytes.
 fn memory(sessions: &Sessions) -> usize {
     sessions.figures().memory_bytes as usize
 }
 
 #[test]
-fn slow_requests_and_idle_connections_end() {
+fn slow_requests_and_idle_connections_time_out() {
     let mut scene = Scene::new();
     let (slow, idle, silent) = (scene.connect(), scene.connect(), scene.connect());
     scene.send(slow, b"GET /v1/agent/mem");
@@ -51,7 +51,7 @@ fn a_client_that_does_not_read_is_closed() {
 }
 
 #[test]
-fn collectors_have_a_few_places_of_their_own() {
+fn metrics_clients_have_separate_connection_limit() {
     let mut scene = Scene::new();
     let page = b"GET /metrics HTTP/1.1\r\nHost: ::1\r\n\r\n";
     let other = scene.connect();
@@ -75,9 +75,9 @@ fn collectors_have_a_few_places_of_their_own() {
     assert!(closed.len() > 50 && !closed.contains(&other));
 }
 
-/// Answers of which each client has its own.
+/// Uses responses that are not shared between clients.
 #[test]
-fn what_waits_for_all_is_bounded() {
+fn total_buffered_output_is_bounded() {
     let mut scene = Scene::with(rpc::Config {
         memory_bytes_max: MEMORY,
         ..rpc::Config::default()
@@ -88,7 +88,7 @@ fn what_waits_for_all_is_bounded() {
     for _ in 0..200 {
         let id = scene.connect();
         scene.send(id, metrics.repeat(100).as_bytes());
-        // Their sockets take nothing.
+        // The sockets accept no data.
         while scene.node.connections_mut().poll_dirty().is_some() {}
         most = most.max(memory(scene.node.sessions()));
         scene.now += Duration::from_millis(1);
@@ -101,7 +101,7 @@ fn what_waits_for_all_is_bounded() {
 }
 
 #[test]
-fn a_long_answer_comes_in_chunks_that_others_get_too() {
+fn large_list_is_chunked_and_shared_between_clients() {
     let mut cluster = Fleet::new("n1");
     for at in 0..3000 {
         cluster.put(Member::alive(format!("m{at}"), [10, 0, 0, 1].into(), 1));
@@ -158,9 +158,9 @@ fn a_long_answer_comes_in_chunks_that_others_get_too() {
     }
 }
 
-/// Answers to a query that its client does not read, or that are collected for it.
+/// Covers both streamed responses that the client does not read and responses that are collected for it.
 #[test]
-fn answers_that_wait_are_bounded_and_the_lost_ones_counted() {
+fn query_responses_are_bounded_and_drops_counted() {
     for as_they_come in [true, false] {
         let now = Instant::now();
         let config = rpc::Config {
@@ -185,11 +185,11 @@ fn answers_that_wait_are_bounded_and_the_lost_ones_counted() {
         let response = answers.finish(&mut sessions.connections, id);
         let mut told = sessions
             .connections
-            .pending(id, &mut Gathered::default())
+            .pending(id, &mut GatherBuffer::default())
             .to_vec();
         if let Some(response) = response {
             assert!(told.is_empty() && memory(&sessions) < most / 2);
-            response.push(&mut told, Form::default());
+            response.push(&mut told, ResponseOptions::default());
         }
         let told = String::from_utf8(told).unwrap();
         let (_, dropped) = told.rsplit_once("\"Dropped\":").unwrap();
@@ -200,7 +200,7 @@ fn answers_that_wait_are_bounded_and_the_lost_ones_counted() {
 }
 
 #[test]
-fn nothing_is_left_when_all_are_gone() {
+fn http_disconnects_leave_no_state() {
     let mut scene = Scene::new();
     for line in [
         "GET /v1/event/stream",

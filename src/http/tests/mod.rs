@@ -1,4 +1,4 @@
-//! Conversations with the server, in bytes and on a simulated clock.
+//! Byte-level tests of the HTTP server, driven by a simulated clock.
 
 mod access;
 mod lifecycle;
@@ -15,24 +15,24 @@ use crate::lone::{lone_config, lone_node};
 use crate::node::Node;
 use crate::rpc::{self, Sessions};
 use crate::serf::Serf;
-use crate::sessions::{Flushed, Gathered, Peer, Service, SessionId};
+use crate::sessions::{Flushed, GatherBuffer, Peer, Service, SessionId};
 use crate::util::log_ring::LogRing;
 
-/// A server in front of a cluster of one node, and the time.
+/// Test harness: a server in front of a single-node cluster, with a simulated clock.
 struct Scene<C = Serf> {
     now: Instant,
     node: Node<C>,
 }
 
-/// An answer: its status, its headers as received, its body.
+/// A response's status, raw headers and body.
 #[derive(Debug, PartialEq, Eq)]
-struct Answer {
+struct HttpResponse {
     status: u16,
     headers: String,
     body: String,
 }
 
-impl Answer {
+impl HttpResponse {
     fn json(&self) -> serde_json::Value {
         serde_json::from_str(&self.body).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
@@ -92,10 +92,10 @@ impl<C: Cluster> Scene<C> {
         }
     }
 
-    /// Takes all data that wait for the client.
+    /// Reads all data queued for the client.
     fn receive(&mut self, id: SessionId) -> String {
         let mut bytes = Vec::new();
-        let mut gathered = Gathered::default();
+        let mut gathered = GatherBuffer::default();
         self.go_on();
         while self.node.connections().pending_bytes(id) > 0 {
             let pending = self.node.connections().pending(id, &mut gathered).to_vec();
@@ -106,8 +106,8 @@ impl<C: Cluster> Scene<C> {
         String::from_utf8(bytes).unwrap()
     }
 
-    /// Sends a request on a new connection, and returns the answer.
-    fn ask(&mut self, request: &str) -> Answer {
+    /// Sends a raw request on a new connection and returns the response.
+    fn ask(&mut self, request: &str) -> HttpResponse {
         let id = self.connect();
         self.send(id, request.as_bytes());
         let mut answers = answers(&self.receive(id));
@@ -115,15 +115,15 @@ impl<C: Cluster> Scene<C> {
         answers.remove(0)
     }
 
-    /// Sends a request on a new connection, which it returns.
+    /// Sends a request on a new connection and returns the connection.
     fn begin(&mut self, line: &str, headers: &str, body: &str) -> SessionId {
         let id = self.connect();
         self.send(id, request(line, headers, body).as_bytes());
         id
     }
 
-    /// Sends a request on a new connection with the necessary headers. `line` is such as `GET /path`.
-    fn request(&mut self, line: &str, headers: &str, body: &str) -> Answer {
+    /// Sends a request with the required headers on a new connection. `line` has the form `GET /path`.
+    fn request(&mut self, line: &str, headers: &str, body: &str) -> HttpResponse {
         self.ask(&request(line, headers, body))
     }
 
@@ -144,7 +144,7 @@ impl<C: Cluster> Scene<C> {
         self.node.connections_mut().handle_flushed(id) != Flushed::Keep
     }
 
-    /// The connections that must be closed at once. They are closed.
+    /// Closes and returns the connections that the server wants closed immediately.
     fn closed(&mut self) -> Vec<SessionId> {
         let closed = std::iter::from_fn(|| self.node.connections_mut().poll_close());
         let closed: Vec<_> = closed.collect();
@@ -163,8 +163,8 @@ fn request(line: &str, headers: &str, body: &str) -> String {
     format!("{line} HTTP/1.1\r\nHost: 127.0.0.1:7374\r\n{headers}{length}\r\n{body}")
 }
 
-/// Splits a text into answers that have a length.
-fn answers(mut text: &str) -> Vec<Answer> {
+/// Splits text into responses, using `Content-Length` for framing.
+fn answers(mut text: &str) -> Vec<HttpResponse> {
     let mut answers = Vec::new();
     while !text.is_empty() {
         let (head, rest) = text.split_once("\r\n\r\n").unwrap();
@@ -174,7 +174,7 @@ fn answers(mut text: &str) -> Vec<Answer> {
             .find_map(|line| line.strip_prefix("Content-Length: "));
         let (body, rest) = rest.split_at(length.map_or(0, |length| length.parse().unwrap()));
         let (headers, body) = (head.to_owned(), body.to_owned());
-        answers.push(Answer {
+        answers.push(HttpResponse {
             status,
             headers,
             body,

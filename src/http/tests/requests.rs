@@ -1,4 +1,4 @@
-//! The effect of each endpoint.
+//! The behavior of each endpoint.
 
 use serde_json::json;
 
@@ -6,7 +6,7 @@ use super::*;
 use crate::gossip::{Key, Keyring};
 
 #[test]
-fn members_have_consul_s_fields() {
+fn members_include_consul_fields() {
     let mut scene = Scene::new();
     let answer = scene.request("GET /v1/agent/members", "", "");
     assert_eq!(answer.status, 200);
@@ -29,7 +29,7 @@ fn members_have_consul_s_fields() {
 }
 
 #[test]
-fn an_event_is_fired_and_told() {
+fn fired_event_reaches_matching_stream() {
     let mut scene = Scene::new();
     let stream = scene.begin("GET /v1/event/stream?event=user:a%20b", "", "");
     scene.receive(stream);
@@ -103,7 +103,7 @@ fn prometheus_gets_members_as_targets() {
 }
 
 #[test]
-fn a_query_is_answered_at_its_end_or_as_answers_come() {
+fn query_responses_are_collected_or_streamed() {
     let mut scene = Scene::new();
     let waiting = scene.begin("PUT /v1/query/uptime?timeout=2s", "", "q");
     assert_eq!(scene.receive(waiting), "");
@@ -143,7 +143,7 @@ fn a_query_is_answered_at_its_end_or_as_answers_come() {
 }
 
 #[test]
-fn figures_are_known_since_the_start() {
+fn history_covers_time_since_startup() {
     let mut scene = Scene::new();
     scene.wait(Duration::from_secs(60));
     let past = scene.request("GET /v1/agent/history", "", "").json();
@@ -155,7 +155,7 @@ fn figures_are_known_since_the_start() {
 }
 
 #[test]
-fn only_the_beginnings_of_keys_are_shown() {
+fn keyring_shows_only_key_prefixes() {
     let mut config = lone_config("n1");
     config.gossip.envelope.keyring = Some(Keyring::new(Key::new(&[7; 16]).unwrap()));
     let mut scene = Scene::around(rpc::Config::default(), lone_node(Instant::now(), config));
@@ -168,11 +168,11 @@ fn only_the_beginnings_of_keys_are_shown() {
         json!([{"Keys": keys, "PrimaryKeys": keys, "NumNodes": 1}])
     );
     let plain = Scene::new().request("GET /v1/operator/keyring", "", "");
-    assert_eq!(plain.json()[0]["Keys"], json!({}), "it is not encrypted");
+    assert_eq!(plain.json()[0]["Keys"], json!({}), "encryption is disabled");
 }
 
 #[test]
-fn wrong_paths_and_methods_say_what_is_right() {
+fn unknown_paths_and_methods_return_hints() {
     let mut scene = Scene::new();
     for path in ["/v1", "/v1/agent/members/", "/v1/agent/join/", "/ui/x", "*"] {
         let answer = scene.request(&format!("GET {path}"), "", "");
@@ -195,9 +195,9 @@ fn wrong_paths_and_methods_say_what_is_right() {
     );
 }
 
-/// Proxies serve the page in a folder, and pass on different parts of its path.
+/// Proxies serve the page under a path prefix, and differ in how much of the path they forward.
 #[test]
-fn the_way_to_the_page_stays_in_the_folder_of_a_proxy() {
+fn ui_redirect_honors_forwarded_prefix() {
     let mut scene = Scene::new();
     for (path, prefix, location) in [
         ("/", "", "ui/"),
@@ -223,15 +223,15 @@ fn the_way_to_the_page_stays_in_the_folder_of_a_proxy() {
     }
 }
 
-/// The index in an answer.
-fn index(answer: &Answer) -> u64 {
+/// Returns the `X-Consul-Index` of a response.
+fn index(answer: &HttpResponse) -> u64 {
     let index = answer.headers.split("\r\nX-Consul-Index: ").nth(1);
     let index = index.and_then(|rest| rest.split("\r\n").next());
     index.unwrap().parse().unwrap()
 }
 
 #[test]
-fn a_list_with_a_known_index_is_sent_once_it_changes() {
+fn blocking_query_returns_when_index_changes() {
     let mut scene = Scene::new();
     for path in ["/v1/agent/members", "/v1/sd/prometheus?port=1"] {
         let known = index(&scene.request(&format!("GET {path}"), "", ""));
@@ -261,7 +261,7 @@ fn a_list_with_a_known_index_is_sent_once_it_changes() {
         let changed = answers(&scene.receive(long)).remove(0);
         assert!(changed.body.contains(path), "{changed:?}");
         assert!(index(&changed) > known);
-        // One from an earlier run is no reason to wait.
+        // An index from another run does not block.
         let other = format!("GET {path}{sign}index={}", known + (1 << 20));
         assert_eq!(scene.request(&other, "", "").status, 200);
     }
@@ -272,7 +272,7 @@ fn a_list_with_a_known_index_is_sent_once_it_changes() {
 }
 
 #[test]
-fn a_client_that_ends_waits_for_nothing() {
+fn eof_cancels_blocking_query() {
     let mut scene = Scene::new();
     let known = index(&scene.request("GET /v1/coordinate/nodes", "", ""));
     let line = format!("GET /v1/coordinate/nodes?index={known}");
@@ -280,7 +280,7 @@ fn a_client_that_ends_waits_for_nothing() {
     scene.node.handle_eof(scene.now, gone);
     assert_eq!(scene.node.connections_mut().poll_close(), Some(gone));
     scene.node.handle_gone(scene.now, gone);
-    // Coordinates change all the time.
+    // Coordinates change continuously.
     scene.wait(Duration::from_secs(5));
     assert!(index(&answers(&scene.receive(first)).remove(0)) > known);
 }

@@ -1,4 +1,4 @@
-//! Streams of events, and the report of missed ones.
+//! Event streams and the reporting of missed events.
 
 use super::*;
 use crate::cluster::Cluster as _;
@@ -10,7 +10,7 @@ fn fire(scene: &mut Scene, name: &str, bytes: usize) {
     });
 }
 
-/// The names of user events in a stream, and for gaps the number of missed events.
+/// Extracts the user event names from a stream. A gap yields the number of missed events.
 fn told(text: &str) -> Vec<String> {
     let data = text.lines().filter_map(|line| line.strip_prefix("data: "));
     let values = data.map(|data| serde_json::from_str::<serde_json::Value>(data).unwrap());
@@ -29,7 +29,7 @@ fn last_id(text: &str) -> String {
 }
 
 #[test]
-fn a_client_that_comes_back_goes_on_where_it_was() {
+fn stream_resumes_from_last_event_id() {
     let mut scene = Scene::new();
     let id = scene.begin("GET /v1/event/stream", "", "");
     fire(&mut scene, "a", 1);
@@ -42,7 +42,7 @@ fn a_client_that_comes_back_goes_on_where_it_was() {
     assert_eq!(told(&scene.receive(id)), ["b", "c"]);
     let id = scene.begin("GET /v1/event/stream?replay&event=user", "", "");
     assert_eq!(told(&scene.receive(id)), ["a", "b", "c"]);
-    // After an ID of another run the number of missed events is unknown.
+    // For an ID from another run, the number of missed events is unknown.
     for last in ["8-1", "7", "x-y", ""] {
         let last = format!("Last-Event-ID: {last}\r\n");
         let id = scene.begin("GET /v1/event/stream?event=user", &last, "");
@@ -52,16 +52,16 @@ fn a_client_that_comes_back_goes_on_where_it_was() {
             "{last}"
         );
     }
-    // An ID from the future has no events after it either.
+    // An ID from the future replays nothing.
     let id = scene.begin("GET /v1/event/stream", "Last-Event-ID: 7-99\r\n", "");
     fire(&mut scene, "d", 1);
     assert_eq!(told(&scene.receive(id)), ["d"]);
 }
 
 #[test]
-fn a_stream_for_once_ends_after_the_events_that_there_are() {
+fn once_stream_closes_after_catching_up() {
     let mut scene = Scene::new();
-    // More than is sent at once.
+    // More than fits in one batch.
     for _ in 0..50 {
         fire(&mut scene, "a", 400);
     }
@@ -76,7 +76,7 @@ fn a_stream_for_once_ends_after_the_events_that_there_are() {
 }
 
 #[test]
-fn a_stalled_stream_costs_little_and_is_told_of_the_gap() {
+fn stalled_stream_stays_small_and_reports_gap() {
     let mut scene = Scene::new();
     let id = scene.begin("GET /v1/event/stream", "", "");
     let events = 5000;
@@ -111,7 +111,7 @@ fn a_stream_has_a_bounded_number_of_filters() {
 }
 
 #[test]
-fn a_quiet_stream_says_that_it_is_there() {
+fn idle_stream_sends_heartbeat() {
     let mut scene = Scene::new();
     let id = scene.begin("GET /v1/event/stream?event=user:x,query", "", "");
     scene.receive(id);
@@ -126,7 +126,7 @@ fn a_quiet_stream_says_that_it_is_there() {
 }
 
 #[test]
-fn streams_are_woken_once_per_turn_and_only_for_what_they_want() {
+fn streams_wake_once_per_iteration_for_matching_events() {
     let mut scene = Scene::new();
     let mut open = |filter: &str| {
         let ids = [0; 50].map(|_| scene.begin(&format!("GET /v1/event/stream?{filter}"), "", ""));
@@ -147,13 +147,13 @@ fn streams_are_woken_once_per_turn_and_only_for_what_they_want() {
         assert_eq!(scene.node.connections().pending_bytes(rare), 0);
         assert!(scene.node.connections().pending_bytes(all) > 8 * 1024);
     }
-    // All hold the same piece.
+    // All streams share the same batch.
     scene.node.handle_timeout(scene.now);
     let held = scene.node.sessions().figures().memory_bytes;
     assert!(held < 40 * 1024, "{held}");
     assert_eq!(told(&scene.receive(all[0])).len(), 20);
 
-    // Those that want something else have missed nothing.
+    // Streams with other filters see no gap.
     for _ in 0..5000 {
         fire(&mut scene, "e", 400);
         scene.node.handle_ready(scene.now);

@@ -7,7 +7,7 @@ use super::*;
 const EVENT: &str = "PUT /v1/event/fire/e HTTP/1.1\r\nHost: ::1\r\n";
 
 #[test]
-fn several_requests_at_once_are_answered_in_order() {
+fn pipelined_http_requests_get_responses_in_order() {
     let mut scene = Scene::new();
     let id = scene.connect();
     let requests = [
@@ -34,7 +34,7 @@ fn several_requests_at_once_are_answered_in_order() {
 }
 
 #[test]
-fn bodies_come_with_a_length_or_in_chunks() {
+fn bodies_use_content_length_or_chunked_encoding() {
     let mut scene = Scene::new();
     let chunked = "Transfer-Encoding: chunked\r\n\r\n";
     for (rest, text) in [
@@ -56,7 +56,7 @@ fn bodies_come_with_a_length_or_in_chunks() {
 }
 
 #[test]
-fn a_client_that_asks_whether_to_go_on_is_told() {
+fn expect_continue_gets_interim_response() {
     let mut scene = Scene::new();
     let id = scene.connect();
     scene.send(
@@ -71,17 +71,17 @@ fn a_client_that_asks_whether_to_go_on_is_told() {
 }
 
 #[test]
-fn a_client_of_another_protocol_is_told_before_it_gives_up() {
+fn tls_handshake_is_rejected_immediately() {
     let mut scene = Scene::new();
     let id = scene.connect();
-    // The beginning of TLS, which waits for an answer.
+    // The start of a TLS ClientHello, after which the client waits for the server.
     scene.send(id, b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc");
     assert_eq!(answers(&scene.receive(id))[0].status, 400);
     assert!(scene.is_ending(id));
 }
 
 #[test]
-fn ambiguous_requests_are_refused() {
+fn ambiguous_requests_are_rejected() {
     let mut scene = Scene::new();
     let long = "x".repeat(20_000);
     for (request, status) in [
@@ -178,9 +178,9 @@ fn some_request() -> impl Strategy<Value = String> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// The answers are the same for any split of a connection's bytes.
+    /// Responses do not depend on how the request bytes are split across reads.
     #[test]
-    fn where_bytes_are_cut_does_not_matter(
+    fn parsing_is_independent_of_read_boundaries(
         requests in prop::collection::vec(some_request(), 1..8),
         cuts in prop::collection::vec(1..40usize, 1..200),
     ) {

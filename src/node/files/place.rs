@@ -1,15 +1,15 @@
-//! Where a file is: its folder, which stays open, and its name there.
+//! Race-free path resolution that guards against symlink and hard link attacks.
 //!
-//! Other users may change links and files on the way while the agent works. So links are followed here, one by one, and all work
-//! is done relative to the open folder, which nobody can exchange. Somebody else's link or file counts only as far as its owner
-//! could have written to the file without the agent:
+//! Other users may replace links and files along a path while the agent is running. This module therefore resolves symlinks
+//! itself, one component at a time, and performs every operation relative to an open directory handle, which cannot be swapped.
+//! Another user's link or file is accepted only if that user could have written to the file without the agent's help:
 //!
-//! | what is there | condition |
+//! | Path contains | Accepted if |
 //! |---|---|
-//! | a link of root or of the agent's user | none |
-//! | a link of another user | the file that it leads to is theirs too, and not everybody may write to the link's folder |
-//! | a file of another user | not everybody may write to its folder |
-//! | a file with several names | nobody but root, the agent's user and the file's owner may write to its folder |
+//! | a symlink owned by root or the agent's user | always |
+//! | a symlink owned by another user | that user also owns the target, and the link's directory is not world-writable |
+//! | a file owned by another user | its directory is not world-writable |
+//! | a file with several hard links | only root, the agent's user or the file's owner can write to its directory |
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
@@ -24,47 +24,48 @@ use rustix::io::Errno;
 
 use super::regular_file;
 
-/// Most links that lead to a file, as for the system.
+/// Maximum number of symlinks to follow, matching the kernel's limit.
 const LINKS_MAX: usize = 40;
-/// Opens something only to look at it: neither its content nor the right to read it is needed.
+/// Flags for opening a file only to inspect its metadata. On Linux, this requires no read permission.
 #[cfg(target_os = "linux")]
 const LOOK: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 #[cfg(not(target_os = "linux"))]
 const LOOK: OFlags = OFlags::NONBLOCK
     .union(OFlags::NOCTTY)
     .union(OFlags::CLOEXEC);
-/// The bits of a mode that let others than the owner write, and those that let everybody.
+/// Mode bits that grant write access to the group or to others, and the bit for others alone.
 const OTHERS_WRITE: u32 = 0o022;
 const ALL_WRITE: u32 = 0o002;
 
-/// A file's folder, and its name there. There may be no file yet.
+/// A resolved location: an open directory and a file name within it. The file may not exist yet.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct ResolvedPath {
     folder: File,
     name: OsString,
-    /// Whose links led here, if they are neither root's nor those of the agent's user.
+    /// The owner of the symlinks that were followed, if that is neither root nor the agent's user.
     guide: Option<u32>,
 }
 
-/// What a path leads to. Spellings, links and names of one file are equal, also if there is no such file yet.
+/// The identity of the file that a path refers to. All paths and links to the same file compare equal, even if the file does not
+/// exist yet.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Target {
-    /// The numbers of its device and its own.
+    /// The file's device and inode numbers.
     File(u64, u64),
-    /// The numbers of its folder, and its name there.
+    /// The directory's device and inode numbers, and the name of the missing file.
     Missing(u64, u64, OsString),
 }
 
 impl Target {
-    /// Finds what a path leads to, without opening it.
+    /// Identifies the file at `path` without opening it.
     ///
     /// # Errors
-    /// There is no such folder, or the system refuses.
+    /// Fails if the directory does not exist or a system call fails.
     pub(crate) fn of(path: &Path) -> io::Result<Self> {
         match fs::metadata(path) {
             Ok(file) => Ok(Self::File(file.dev(), file.ino())),
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                let place = Place::find(path)?;
+                let place = ResolvedPath::find(path)?;
                 let folder = place.folder.metadata()?;
                 Ok(Self::Missing(folder.dev(), folder.ino(), place.name))
             }
@@ -72,7 +73,7 @@ impl Target {
         }
     }
 
-    /// The regular file that is open as this stream, if it is one.
+    /// Identifies the file behind an open stream, or returns `None` if it is not a regular file.
     pub(crate) fn of_stream(stream: impl AsFd) -> Option<Self> {
         let stream = stream.as_fd().try_clone_to_owned().ok()?;
         let file = File::from(stream).metadata().ok()?;
@@ -80,7 +81,7 @@ impl Target {
     }
 }
 
-/// Whether this user could do everything that the agent does.
+/// Whether `user` already has all of the agent's privileges.
 fn is_trusted(user: u32) -> bool {
     user == 0 || user == rustix::process::geteuid().as_raw()
 }
@@ -89,16 +90,16 @@ fn refused(text: &str) -> io::Error {
     io::Error::new(ErrorKind::PermissionDenied, text)
 }
 
-impl Place {
-    /// Finds the place to which a path leads.
+impl ResolvedPath {
+    /// Resolves `path`, following symlinks.
     ///
     /// # Errors
-    /// There is no such folder, somebody else's link leads there, or the system refuses.
+    /// Fails if the directory does not exist, the path contains an untrusted symlink, or a system call fails.
     pub(super) fn find(path: &Path) -> io::Result<Self> {
-        let mut folder = open_folder(CWD, Path::new("."))?;
+        let mut folder = open_directory(CWD, Path::new("."))?;
         let mut guide = None;
         let mut links = 0;
-        // The next step is the last one here.
+        // A stack, with the next component on top.
         let mut steps = steps(path);
         while let Some(step) = steps.pop() {
             if let Some((target, owner)) = read_link(&folder, &step)? {
@@ -122,14 +123,14 @@ impl Place {
                     guide,
                 });
             } else {
-                folder = open_folder(&folder, Path::new(&step))?;
+                folder = open_directory(&folder, Path::new(&step))?;
             }
         }
         let text = "it is a directory, not a regular file";
         Err(io::Error::new(ErrorKind::InvalidInput, text))
     }
 
-    /// Opens the regular file here for reading, if there is one.
+    /// Opens the existing regular file for reading, or returns `None` if there is none.
     pub(super) fn open_old(&self) -> io::Result<Option<File>> {
         match self.open(OFlags::RDONLY, Mode::empty()) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -137,10 +138,10 @@ impl Place {
         }
     }
 
-    /// Opens the regular file here, and creates it if the flags say so.
+    /// Opens the regular file, creating it if `flags` request that.
     ///
     /// # Errors
-    /// It is no regular file, it does not belong here, or the system refuses.
+    /// Fails if the file is not a regular file, does not pass the ownership checks, or cannot be opened.
     pub(super) fn open(&self, flags: OFlags, mode: Mode) -> io::Result<File> {
         match self.open_at(LOOK, Mode::empty()) {
             // Opening a device may have side effects.
@@ -150,7 +151,7 @@ impl Place {
         }
         let flags = flags | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
         let file = self.open_at(flags, mode)?;
-        // Another one may be here now.
+        // Check again, because the file may have been swapped in the meantime.
         self.check(&file)?;
         Ok(file)
     }
@@ -159,7 +160,7 @@ impl Place {
         openat(&self.folder, &self.name, flags | OFlags::NOFOLLOW, mode).map(File::from)
     }
 
-    /// Checks that a file that was open here is a regular one, and that the agent may write to it.
+    /// Checks that an opened file is a regular file and is safe for the agent to write to.
     fn check(&self, file: &File) -> io::Result<()> {
         let found = file.metadata()?;
         regular_file::check(found.file_type())?;
@@ -188,60 +189,60 @@ impl Place {
         }
     }
 
-    /// Whether only root and the agent's user can exchange the file here for another one.
+    /// Whether only root and the agent's user can replace the file.
     pub(super) fn is_private(&self) -> io::Result<bool> {
         let folder = self.folder.metadata()?;
         Ok(is_trusted(folder.uid()) && folder.mode() & OTHERS_WRITE == 0)
     }
 
-    /// Creates a file beside this one. Its name begins with the same words.
+    /// Creates a sibling file whose name is this file's name followed by `end`.
     pub(super) fn create_beside(&self, end: &str, mode: Mode) -> io::Result<(OsString, File)> {
         let mut name = self.name.clone();
         name.push(end);
-        // This neither opens an existing file nor follows a link.
+        // `EXCL` neither opens an existing file nor follows a symlink.
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         let file = openat(&self.folder, &name, flags, mode)?;
         Ok((name, file.into()))
     }
 
-    /// Gives a file beside this one its name.
+    /// Renames the sibling file `from` over this file.
     pub(super) fn rename(&self, from: &OsStr) -> io::Result<()> {
         Ok(renameat(&self.folder, from, &self.folder, &self.name)?)
     }
 
-    /// Removes a file beside this one.
+    /// Removes a sibling file.
     pub(super) fn remove(&self, name: &OsStr) -> io::Result<()> {
         Ok(unlinkat(&self.folder, name, AtFlags::empty())?)
     }
 
-    /// Syncs the folder, so that a new name survives a crash.
+    /// Syncs the directory, so that a rename survives a crash.
     pub(super) fn sync(&self) -> io::Result<()> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         match openat(&self.folder, ".", flags, Mode::empty()) {
-            // One may create files in a folder that one may not list.
+            // A directory can be writable without being readable.
             Err(Errno::ACCESS) => Ok(()),
             folder => File::from(folder?).sync_all(),
         }
     }
 }
 
-/// The steps of a path, the last one first. An absolute path begins with the root.
+/// Returns the components of a path in reverse order. For an absolute path, they include the root.
 fn steps(path: &Path) -> Vec<OsString> {
     let steps = path.components().rev();
     let steps = steps.filter(|step| *step != Component::CurDir);
     steps.map(|step| step.as_os_str().to_owned()).collect()
 }
 
-fn open_folder(at: impl AsFd, path: &Path) -> io::Result<File> {
+fn open_directory(at: impl AsFd, path: &Path) -> io::Result<File> {
     let flags = LOOK | OFlags::DIRECTORY | OFlags::NOFOLLOW;
     Ok(File::from(openat(at, path, flags, Mode::empty())?))
 }
 
-/// Where a link leads, and its owner; `None` if this is no link.
+/// Returns a symlink's target and owner, or `None` if `name` is not a symlink.
 fn read_link(folder: &File, name: &OsStr) -> io::Result<Option<(PathBuf, u32)>> {
     #[cfg(target_os = "linux")]
     let link: OwnedFd = match openat(folder, name, LOOK | OFlags::NOFOLLOW, Mode::empty()) {
-        // There may be no file yet.
+        // The file may not exist yet.
         Err(Errno::NOENT) => return Ok(None),
         link => link?,
     };
@@ -249,7 +250,7 @@ fn read_link(folder: &File, name: &OsStr) -> io::Result<Option<(PathBuf, u32)>> 
     let (link, name) = (File::from(link), OsStr::new(""));
     #[cfg(target_os = "linux")]
     let owner = link.metadata()?.uid();
-    // Elsewhere a link can't be opened, so its owner and its target are those of two moments.
+    // Other systems cannot open a symlink itself, so its owner and target are not read atomically.
     #[cfg(not(target_os = "linux"))]
     let (link, owner) = match rustix::fs::statat(folder, name, AtFlags::SYMLINK_NOFOLLOW) {
         Err(Errno::NOENT) => return Ok(None),
@@ -260,7 +261,7 @@ fn read_link(folder: &File, name: &OsStr) -> io::Result<Option<(PathBuf, u32)>> 
             let target = OsString::from_vec(target.into_bytes());
             Ok(Some((target.into(), owner)))
         }
-        // On Linux, one that was opened and is no link is reported as missing.
+        // On Linux, `readlinkat` with an empty path returns `ENOENT` if the file is not a symlink.
         Err(Errno::INVAL | Errno::NOENT) => Ok(None),
         Err(error) => Err(error.into()),
     }

@@ -1,8 +1,8 @@
-//! Opens regular files, and no others.
+//! Helpers that open only regular files.
 //!
-//! A pipe (FIFO) without a writer would block the agent, opening a device may have side effects, and neither can be
-//! replaced by a file. So the path is checked before and after opening, and opened without blocking. Links to regular
-//! files are followed, as the operator chooses these paths. [`replace`](super::replace()) writes them.
+//! A FIFO without a writer would block the agent, opening a device may have side effects, and neither can be replaced by a
+//! regular file. The file type is therefore checked both before and after a non-blocking open. Symlinks to regular files are
+//! followed, because the operator chooses these paths. See [`replace`](super::replace()) for writing.
 
 use std::fs::{self, File, FileType, OpenOptions};
 use std::io::{self, Read};
@@ -11,16 +11,15 @@ use std::path::Path;
 
 use rustix::fs::OFlags;
 
-/// The largest file that is read as a whole, in bytes. Even a configuration with thousands of tags or handlers is far
-/// smaller.
+/// Maximum size of a file that is read whole, in bytes. Even a configuration with thousands of tags or handlers is far smaller.
 pub(crate) const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
-/// Some editors begin a text with this mark (BOM). It belongs to no format that the agent reads.
+/// The UTF-8 byte order mark. Some editors add it, but none of the formats that the agent reads allows it.
 const UTF8_MARK: &[u8] = b"\xef\xbb\xbf";
 
-/// Opens a regular file with these options.
+/// Opens a regular file with the given options.
 ///
 /// # Errors
-/// The path does not lead to a regular file, or the system refuses.
+/// Fails if the path does not refer to a regular file or the file cannot be opened.
 pub(crate) fn open(path: &Path, options: &OpenOptions) -> io::Result<File> {
     match fs::metadata(path) {
         Ok(metadata) => check(metadata.file_type())?,
@@ -28,7 +27,7 @@ pub(crate) fn open(path: &Path, options: &OpenOptions) -> io::Result<File> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
-    let file = without_waiting(options).open(path)?;
+    let file = nonblocking_options(options).open(path)?;
     check(file.metadata()?.file_type())?;
     Ok(file)
 }
@@ -36,12 +35,12 @@ pub(crate) fn open(path: &Path, options: &OpenOptions) -> io::Result<File> {
 /// Reads a regular file of at most [`FILE_BYTES_MAX`].
 ///
 /// # Errors
-/// The path does not lead to a regular file, the file is too large, or the system refuses.
+/// Fails if the path does not refer to a regular file, or if the file is too large or cannot be read.
 pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
     read_all(open(path, OpenOptions::new().read(true))?)
 }
 
-/// Reads at most [`FILE_BYTES_MAX`], without a mark at the beginning that only says that it is UTF-8.
+/// Reads a file of at most [`FILE_BYTES_MAX`], stripping a leading byte order mark.
 pub(crate) fn read_all(file: File) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
@@ -58,13 +57,13 @@ pub(crate) fn read_all(file: File) -> io::Result<Vec<u8>> {
 /// Reads a regular text file of at most [`FILE_BYTES_MAX`].
 ///
 /// # Errors
-/// As for [`read`], or the file is not UTF-8.
+/// Fails like [`read`], or if the file is not valid UTF-8.
 pub(crate) fn read_to_string(path: &Path) -> io::Result<String> {
     String::from_utf8(read(path)?)
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error.utf8_error()))
 }
 
-/// A warning if every user of this machine may read a file with keys, as far as modes tell, and the command that changes it.
+/// Returns a warning, including a command that fixes the problem, if the mode bits make a file with secrets world-readable.
 pub(crate) fn warning_if_public(path: &Path) -> Option<String> {
     let place = path.canonicalize().ok()?;
     let allows = |path: &Path, bits: u32| {
@@ -78,7 +77,7 @@ pub(crate) fn warning_if_public(path: &Path) -> Option<String> {
     })
 }
 
-/// A path as an argument of a shell's command.
+/// Quotes a path for use as a shell argument.
 pub(crate) fn shell_word(path: &Path) -> String {
     let text = path.display().to_string();
     let is_plain = |char: char| char.is_alphanumeric() || "/._-+".contains(char);
@@ -89,15 +88,15 @@ pub(crate) fn shell_word(path: &Path) -> String {
     }
 }
 
-/// The same options, but opening never blocks.
-pub(crate) fn without_waiting(options: &OpenOptions) -> OpenOptions {
+/// Returns a copy of `options` with which opening never blocks.
+pub(crate) fn nonblocking_options(options: &OpenOptions) -> OpenOptions {
     let mut options = options.clone();
     let flags = OFlags::NONBLOCK | OFlags::NOCTTY;
     options.custom_flags(flags.bits().cast_signed());
     options
 }
 
-/// Refuses everything but a regular file.
+/// Rejects anything other than a regular file.
 pub(super) fn check(kind: FileType) -> io::Result<()> {
     let what = if kind.is_file() {
         return Ok(());
@@ -141,14 +140,14 @@ mod tests {
     }
 
     #[test]
-    fn the_command_for_a_public_file_works_with_any_name() {
+    fn suggested_chmod_command_quotes_file_name() {
         let folder = tempfile::tempdir().unwrap();
         fs::set_permissions(folder.path(), Permissions::from_mode(0o755)).unwrap();
         for name in ["keys.json", "my keys", "it's;echo"] {
             let path = folder.path().join(name);
             fs::write(&path, "").unwrap();
             fs::set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
-            // Where temporary files are secret anyway, nothing is to be done.
+            // There is nothing to test if the temporary directory is private.
             let Some(warning) = warning_if_public(&path) else {
                 return;
             };
@@ -160,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn regular_files_are_read_links_to_them_too() {
+    fn reads_regular_files_directly_and_through_symlinks() {
         let folder = tempfile::tempdir().unwrap();
         let (path, link) = (folder.path().join("file"), folder.path().join("link"));
         fs::write(&path, "text").unwrap();

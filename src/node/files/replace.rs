@@ -1,17 +1,23 @@
-//! Replaces the content of files, wherever operators keep them.
+//! Crash-safe file replacement that preserves the file's links, owner and mode.
 //!
-//! Where it is possible, the new text is written to a file beside the old one, synced and renamed over it, so that a crash
-//! leaves one of them whole. For other programs it must be the same file as before: links are followed, and the new file gets
-//! the owner, mode and attributes of the old one.
+//! Where possible, the new contents are written to a temporary sibling file, synced, and renamed over the original, so a crash
+//! leaves either the old or the new version intact. The result must look like the same file to other applications: symlinks are
+//! followed, and the new file inherits the original's owner, mode and extended attributes.
 //!
-//! Elsewhere the file is written in place: if it is mounted on its own, as containers do, if its folder is read-only or
-//! belongs to another user, if it has several names, if the agent can't give files to its owner, or if the disk has no room
-//! for a second file. The file first gets the room that it needs, filled with newlines, so that a full disk leaves it as it was. Then the new text takes the place of
-//! the old one, with newlines up to its end, which are cut off at last. So whenever a crash comes between these steps, the
-//! file is complete: newlines do no harm to JSON, nor to a snapshot.
+//! The file is overwritten in place instead if:
 //!
-//! The temporary file is always created under a new random name: an existing file or link, left by a crash or placed there
-//! by another process, is neither opened nor followed nor removed.
+//! - it is a mount point, as is common in containers;
+//! - its directory is read-only or belongs to another user;
+//! - it has several hard links;
+//! - the agent cannot transfer the new file to the original's owner; or
+//! - the disk has no space for a second file.
+//!
+//! An in-place write first pads the file with newlines to the required size, so that a full disk leaves the contents unchanged.
+//! It then writes the new contents, padded with newlines to the old length, and finally truncates the padding. A crash between
+//! any two steps leaves a valid file, because trailing newlines are harmless in both JSON and snapshots.
+//!
+//! The temporary file always has a fresh random name. An existing file or link, whether left by a crash or planted by another
+//! process, is never opened, followed or removed.
 
 use std::ffi::OsString;
 use std::fs::{File, Metadata, Permissions};
@@ -23,20 +29,20 @@ use rand::RngExt;
 use rustix::fs::{Mode, OFlags};
 use zeroize::Zeroizing;
 
-use super::place::Place;
+use super::place::ResolvedPath;
 use crate::reactor::system_random;
 
 /// Extension of the temporary file.
 const EXTENSION: &str = "new";
-/// The bits of a mode that are permissions.
+/// Mask for the permission bits of a mode.
 const PERMISSIONS: u32 = 0o7777;
 
-/// The permissions of a file that does not exist yet.
+/// The permissions for a newly created file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Access {
     /// Only the owner may read and write.
     Secret = 0o600,
-    /// All users may read the file as far as the umask allows, and only the owner may write.
+    /// Readable by all users, subject to the umask, and writable only by the owner.
     Public = 0o644,
 }
 
@@ -47,18 +53,20 @@ impl Access {
     }
 }
 
-/// Replaces the content of a file, or creates it. A file that already has this content is not written, which spares flash memory.
+/// Replaces a file's contents, creating the file if necessary. To reduce flash wear, nothing is written if the contents are
+/// unchanged.
 ///
 /// # Errors
-/// The path does not lead to a regular file, or the system refuses. The file keeps its old content, unless its disk fails.
+/// Fails if the path does not refer to a regular file or a system call fails. The file then keeps its old contents, barring a
+/// disk failure.
 pub(crate) fn replace(path: &Path, bytes: &[u8], access: Access) -> io::Result<()> {
-    let place = Place::find(path)?;
+    let place = ResolvedPath::find(path)?;
     let old = place.open_old()?;
     if old.as_ref().is_some_and(|old| has_content(old, bytes)) {
         return Ok(());
     }
     match (rename_over(&place, bytes, access, old.as_ref()), old) {
-        (Err(error), Some(_)) if is_of_place(&error) => overwrite(&place, bytes),
+        (Err(error), Some(_)) if requires_in_place_write(&error) => overwrite(&place, bytes),
         (result, _) => result,
     }
 }
@@ -74,24 +82,24 @@ fn has_content(file: &File, bytes: &[u8]) -> bool {
     file.read_exact_at(&mut content, 0).is_ok() && *content == bytes
 }
 
-/// Checks whether a file could be [replaced](replace), by creating and removing a file beside it.
+/// Checks whether a file could be [replaced](replace), by creating and removing a temporary sibling.
 pub(crate) fn try_replacing(path: &Path) -> io::Result<()> {
-    let place = Place::find(path)?;
+    let place = ResolvedPath::find(path)?;
     let old = place.open_old()?;
     let tried = successor(&place, Access::Secret, old.as_ref());
     let tried = tried.and_then(|(temporary, mut file)| {
-        // A full disk often has room for empty files.
+        // Write a byte, because a full disk can often still hold empty files.
         let written = file.write_all(b"\n").and_then(|()| file.sync_all());
         place.remove(&temporary).and(written)
     });
     match (tried, old) {
-        (Err(error), Some(_)) if is_of_place(&error) => open_in_place(&place).map(drop),
+        (Err(error), Some(_)) if requires_in_place_write(&error) => open_in_place(&place).map(drop),
         (tried, _) => tried,
     }
 }
 
-/// Whether an error says that a file can't be replaced by another at this place. Its content may still be.
-fn is_of_place(error: &io::Error) -> bool {
+/// Whether an error rules out replacement by rename, while an in-place write may still succeed.
+fn requires_in_place_write(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         ErrorKind::PermissionDenied
@@ -105,53 +113,64 @@ fn is_of_place(error: &io::Error) -> bool {
     )
 }
 
-/// Writes a new file and gives it the name of the old one.
-fn rename_over(place: &Place, bytes: &[u8], access: Access, old: Option<&File>) -> io::Result<()> {
+/// Writes a temporary file and renames it over the original.
+fn rename_over(
+    place: &ResolvedPath,
+    bytes: &[u8],
+    access: Access,
+    old: Option<&File>,
+) -> io::Result<()> {
     let (temporary, mut file) = successor(place, access, old)?;
     let result = file
         .write_all(bytes)
         .and_then(|()| file.sync_all())
         .and_then(|()| match place.rename(&temporary) {
             Ok(()) => place.sync(),
-            // The new file is complete, and stays until the old one is so too.
-            Err(error) if old.is_some() && is_of_place(&error) => overwrite(place, bytes),
+            // Keep the complete temporary file as a backup until the in-place write has finished.
+            Err(error) if old.is_some() && requires_in_place_write(&error) => {
+                overwrite(place, bytes)
+            }
             Err(error) => Err(error),
         });
-    // It is gone if it was renamed. An error can't be helped.
+    // Best-effort cleanup. The temporary file no longer exists if the rename succeeded.
     let _ = place.remove(&temporary);
     result
 }
 
-/// Creates the empty file that can take the place of the old one.
-fn successor(place: &Place, access: Access, old: Option<&File>) -> io::Result<(OsString, File)> {
+/// Creates the empty temporary file that will replace the original.
+fn successor(
+    place: &ResolvedPath,
+    access: Access,
+    old: Option<&File>,
+) -> io::Result<(OsString, File)> {
     if let Some(old) = old
         && old.metadata()?.nlink() > 1
     {
-        // Its other names would keep the old content.
+        // After a rename, the other hard links would keep the old contents.
         return Err(ErrorKind::TooManyLinks.into());
     }
     let (temporary, file) = create_beside(place, access)?;
     if let Some(old) = old
         && let Err(error) = resemble(&file, place, old)
     {
-        // An error can't be helped.
+        // Best-effort cleanup.
         let _ = place.remove(&temporary);
         return Err(error);
     }
     Ok((temporary, file))
 }
 
-/// Creates a new file whose name begins with that of another.
-fn create_beside(place: &Place, access: Access) -> io::Result<(OsString, File)> {
+/// Creates a sibling file with a random suffix.
+fn create_beside(place: &ResolvedPath, access: Access) -> io::Result<(OsString, File)> {
     let number: u32 = system_random().random();
     place.create_beside(&format!(".{number:08x}.{EXTENSION}"), access.mode())
 }
 
-/// Gives a new file the owner, attributes and permissions of the old one.
-fn resemble(new: &File, place: &Place, old: &File) -> io::Result<()> {
+/// Copies the owner, extended attributes and permissions of the original to the new file.
+fn resemble(new: &File, place: &ResolvedPath, old: &File) -> io::Result<()> {
     let (now, before) = (new.metadata()?, old.metadata()?);
     if now.uid() != before.uid() && !place.is_private()? {
-        // Somebody may have put a file of theirs here, and would be given what is in the new one.
+        // Another user may have planted the original, and would gain access to the new contents.
         return Err(ErrorKind::PermissionDenied.into());
     }
     if (now.uid(), now.gid()) != (before.uid(), before.gid()) {
@@ -162,21 +181,21 @@ fn resemble(new: &File, place: &Place, old: &File) -> io::Result<()> {
     new.set_permissions(Permissions::from_mode(before.mode() & PERMISSIONS))
 }
 
-/// Copies extended attributes, among them the access control list.
+/// Copies extended attributes, including the access control list.
 #[cfg(target_os = "linux")]
 fn copy_attributes(new: &File, old: &File) -> io::Result<()> {
     use rustix::fs::{XattrFlags, fgetxattr, flistxattr, fsetxattr};
-    /// Most bytes of all names, and of a value. A list for a hundred users fits.
+    /// Size limit for the list of names and for each value. This fits an access control list for 100 users.
     const BYTES_MAX: usize = 4096;
     let (mut names, mut value) = ([0; BYTES_MAX], [0; BYTES_MAX]);
     let length = match flistxattr(old, &mut names[..]) {
-        // This file system has none.
+        // The file system does not support extended attributes.
         Err(rustix::io::Errno::NOTSUP) => 0,
         length => length?,
     };
     let names = names.get(..length).unwrap_or_default();
     for name in names.split(|byte| *byte == 0) {
-        // The system itself labels new files.
+        // The system assigns security labels to new files itself.
         if name.is_empty() || name.starts_with(b"security.") {
             continue;
         }
@@ -187,12 +206,12 @@ fn copy_attributes(new: &File, old: &File) -> io::Result<()> {
     Ok(())
 }
 
-fn open_in_place(place: &Place) -> io::Result<File> {
+fn open_in_place(place: &ResolvedPath) -> io::Result<File> {
     place.open(OFlags::RDWR, Mode::empty())
 }
 
-/// Writes a file in place.
-fn overwrite(place: &Place, bytes: &[u8]) -> io::Result<()> {
+/// Overwrites a file in place.
+fn overwrite(place: &ResolvedPath, bytes: &[u8]) -> io::Result<()> {
     let mut file = open_in_place(place)?;
     let mut old = Vec::new();
     file.read_to_end(&mut old)?;
@@ -206,7 +225,7 @@ fn overwrite(place: &Place, bytes: &[u8]) -> io::Result<()> {
     let length = match written {
         Ok(()) => bytes.len(),
         Err(_) => {
-            // The error that is returned matters more than one here.
+            // Best-effort rollback. The original error is the one to report.
             let _ = file.write_all_at(&old, 0);
             old.len()
         }
@@ -231,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_file_is_secret_and_an_old_one_stays_as_it_is() {
+    fn new_file_is_private_and_existing_mode_is_kept() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("keyring.json");
         replace(&path, b"old", Access::Secret).unwrap();
@@ -243,11 +262,15 @@ mod tests {
             replace(&path, &content, Access::Secret).unwrap();
             assert_eq!(fs::read(&path).unwrap(), content);
             assert_eq!((mode(&path), names(folder.path())), (permissions, 1));
-            assert_ne!(fs::metadata(&path).unwrap().ino(), before, "in one step");
+            assert_ne!(
+                fs::metadata(&path).unwrap().ino(),
+                before,
+                "replaced by rename"
+            );
         }
         let public = folder.path().join("address");
         replace(&public, b"127.0.0.1:7373\n", Access::Public).unwrap();
-        // The umask of the test's user may remove more.
+        // The umask may clear additional bits.
         assert_eq!(mode(&public) & !0o644, 0);
     }
 
@@ -264,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn links_are_followed_also_to_what_is_not_there_yet() {
+    fn symlinks_are_followed_even_if_dangling() {
         let folder = tempfile::tempdir().unwrap();
         let volume = folder.path().join("volume");
         fs::create_dir(&volume).unwrap();
@@ -283,9 +306,9 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_renamed_is_written_in_place() {
+    fn falls_back_to_in_place_write() {
         let folder = tempfile::tempdir().unwrap();
-        // The name has no room for an extension, and the other file has two names.
+        // The first name is too long to take a suffix, and the other file has two hard links.
         let long = folder.path().join("x".repeat(255));
         let (one, two) = (folder.path().join("one"), folder.path().join("two"));
         fs::write(&one, "old").unwrap();

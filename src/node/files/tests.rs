@@ -32,7 +32,7 @@ fn outcome(serf: &mut Serf, operation_id: OperationId) -> Option<Outcome> {
     })
 }
 
-/// Waits for the current job and handles its outcome. It may have ended before, and is handled then.
+/// Waits for the current job, if any, and handles its result. The job may have been handled already.
 fn take_in(files: &mut Files, serf: &mut Serf) {
     let deadline = Instant::now() + Duration::from_secs(60);
     if files.disk.is_busy() {
@@ -42,7 +42,7 @@ fn take_in(files: &mut Files, serf: &mut Serf) {
 }
 
 #[test]
-fn an_operation_whose_file_cannot_be_written_says_why() {
+fn failed_tags_write_reports_path() {
     let directory = tempfile::tempdir().unwrap();
     let (mut files, mut serf) = node(directory.path());
     let path = directory.path().join("tags");
@@ -51,14 +51,14 @@ fn an_operation_whose_file_cannot_be_written_says_why() {
     files.carry_out(Instant::now(), &mut serf);
     take_in(&mut files, &mut serf);
     let Some(Outcome::Done(Err(error))) = outcome(&mut serf, operation_id) else {
-        panic!("it has not failed");
+        panic!("the operation should have failed");
     };
     assert!(error.to_string().contains(&*path.to_string_lossy()));
     assert!(serf.local().tags.is_empty());
 }
 
 #[test]
-fn at_the_end_everything_is_written() {
+fn finish_flushes_pending_writes() {
     let directory = tempfile::tempdir().unwrap();
     let (mut files, mut serf) = node(directory.path());
     let (first, second) = (set_tag(&mut serf, "web"), set_tag(&mut serf, "db"));
@@ -79,7 +79,7 @@ fn at_the_end_everything_is_written() {
 }
 
 #[test]
-fn tags_are_written_as_the_reference_does() {
+fn tags_file_format_matches_serf() {
     let tags = [("role", "web"), ("dc", "a\"\\\n\u{e9}")]
         .into_iter()
         .collect();
@@ -103,7 +103,7 @@ fn names(path: &Path) -> Vec<String> {
     alive.map(ToString::to_string).collect()
 }
 
-/// A snapshot with its file.
+/// A snapshot and its backing file.
 struct Node {
     now: Instant,
     file: SnapshotFile,
@@ -142,7 +142,7 @@ fn a_replaced_file_is_appended_to() {
     fs::write(&path, rubbish).expect("written");
     let mut node = Node::new(&path);
     node.hear(&join("a"), FLUSH_INTERVAL);
-    assert!(fs::metadata(&path).expect("there").len() < 200);
+    assert!(fs::metadata(&path).expect("the snapshot exists").len() < 200);
     node.hear(&join("b"), FLUSH_INTERVAL);
     assert_eq!(names(&path), ["a", "b"]);
     let left = fs::read_dir(directory.path()).expect("listed").count();
@@ -150,7 +150,7 @@ fn a_replaced_file_is_appended_to() {
 }
 
 #[test]
-fn a_failed_replacement_is_tried_again() {
+fn failed_snapshot_replacement_is_retried() {
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("snapshot");
     fs::write(&path, "torn").expect("written");
@@ -166,7 +166,7 @@ fn a_failed_replacement_is_tried_again() {
 }
 
 #[test]
-fn a_file_that_vanishes_or_is_replaced_is_made_again() {
+fn deleted_or_swapped_snapshot_is_recreated() {
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("snapshot");
     let mut node = Node::new(&path);
@@ -182,8 +182,8 @@ fn a_file_that_vanishes_or_is_replaced_is_made_again() {
 }
 
 #[test]
-fn a_snapshot_belongs_to_one_agent() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn snapshot_lock_excludes_second_agent() {
+    let folder = tempfile::tempdir().expect("a directory");
     let path = folder.path().join("snapshot");
     let mut node = Node::new(&path);
     let open = || SnapshotFile::open(Instant::now(), &path, AfterLeave::StayAway).map(drop);
@@ -198,11 +198,11 @@ fn a_snapshot_belongs_to_one_agent() {
         assert!(refused());
     }
     assert_eq!(fs::read(&path).expect("read"), b"clock: 2\nclock: 3\n");
-    // A file with two names is written in place.
+    // A file with two hard links is written in place.
     fs::hard_link(&path, folder.path().join("second")).expect("linked");
     let replaced = SnapshotCommand::Replace(b"clock: 4\n".to_vec());
     node.file.carry_out(replaced).expect("written");
     assert!(refused());
     drop(node);
-    open().expect("it is free");
+    open().expect("the lock is released");
 }

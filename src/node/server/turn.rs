@@ -1,4 +1,4 @@
-//! The steps of a turn: waiting, handling new data, passing on outputs.
+//! The phases of an event loop iteration: waiting, handling input and dispatching output.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -12,8 +12,8 @@ use super::ADDRESSES;
 #[cfg(feature = "mdns")]
 use super::FIRST_MULTICAST;
 use super::{
-    EVENTS_MAX, FIRST_CHILD, FIRST_LISTENER, FIRST_STREAM, Life, PACKETS, PARTING_TIMEOUT,
-    QUESTIONS, SIGNALS, STREAMS, Server, WAKER,
+    EVENTS_MAX, FIRST_CHILD, FIRST_LISTENER, FIRST_STREAM, PACKETS, PARTING_TIMEOUT, QUESTIONS,
+    SIGNALS, STREAMS, Server, ShutdownState, WAKER,
 };
 use crate::cluster::Cluster;
 #[cfg(feature = "dns")]
@@ -22,18 +22,18 @@ use crate::model::NetworkEvent;
 use crate::node::{Node, NodeEvent};
 use crate::reactor::socket::PacketSocket;
 use crate::reactor::{Signals, process};
-use crate::util::work::{Clock, TURN_SHARE};
+use crate::util::work::{Clock, TURN_SLICE};
 
-/// Measures the shares of a turn.
+/// The clock that measures time slices.
 pub(super) const CLOCK: Clock = Clock::Real(Instant::now);
-/// Packets are read before timers fire, but a flood of packets delays timers by at most this.
+/// Packets are read before timers fire, but a packet flood can delay timers by at most this long.
 const TIMERS_WAIT_MAX: Duration = Duration::from_millis(50);
-/// Number of times that a turn passes on outputs. Normally a few are enough; more means that two parts keep each other
-/// busy.
+/// Maximum rounds of output dispatch per event loop iteration. A few rounds normally suffice. Needing more means that two
+/// components keep triggering each other.
 const ROUNDS_MAX: usize = 64;
 
 impl<C: Cluster> Server<C> {
-    /// Whether work is left from the last turn, or was requested since.
+    /// Whether work is left over from the last iteration or has been requested since.
     pub(super) fn has_work(&self, now: Instant) -> bool {
         #[cfg(feature = "mdns")]
         if self
@@ -56,8 +56,8 @@ impl<C: Cluster> Server<C> {
                 .as_ref()
                 .is_some_and(PacketSocket::has_packets)
             || self.handle.has_jobs(self.node.cluster())
-            || self.handle.is_stopping() && self.life == Life::Serving
-            || matches!(self.life, Life::Stopping { .. })
+            || self.handle.is_stopping() && self.life == ShutdownState::Serving
+            || matches!(self.life, ShutdownState::Stopping { .. })
                 && !self.is_stop_deferred
                 && !self.node.connections().has_waiting()
             || self.node.has_work()
@@ -65,7 +65,8 @@ impl<C: Cluster> Server<C> {
             || self.may_accept(now)
     }
 
-    /// Whether connections may wait that can be accepted. Without room for them, the loop sleeps until a client leaves.
+    /// Whether a connection may be pending and can be accepted. At the file descriptor limit, the event loop sleeps until a
+    /// client disconnects.
     fn may_accept(&self, now: Instant) -> bool {
         self.listeners.iter().any(|(listener, service)| {
             let connections = self.node.connections();
@@ -73,9 +74,13 @@ impl<C: Cluster> Server<C> {
         })
     }
 
-    /// Waits for events. Everything that is pending now must count as work.
+    /// Waits for readiness events. Anything pending at this point must be reported by `has_work`.
     pub(super) fn wait(&mut self, timeout: Option<Duration>) -> io::Result<()> {
-        debug_assert_eq!(self.node.unmoved(), None, "the loop would sleep on it");
+        debug_assert_eq!(
+            self.node.unmoved(),
+            None,
+            "the event loop would sleep on pending output"
+        );
         // From now on a new log line wakes the loop.
         self.log.watch();
         let timeout = [self.poll_timeout(), timeout].into_iter().flatten().min();
@@ -87,13 +92,13 @@ impl<C: Cluster> Server<C> {
             Err(_) => self.events.clear(),
             Ok(()) => {}
         }
-        // If the events did not fit, there may be more, and an edge-triggered host loop would not be woken for them
+        // If the event buffer is full, more events may be pending, and an outer edge-triggered loop would not be woken for them
         // again.
         self.more_events = self.events.iter().nth(EVENTS_MAX - 1).is_some();
         Ok(())
     }
 
-    /// Handles new data and fires timers.
+    /// Handles input and fires timers.
     pub(super) fn take_in(&mut self, now: Instant) {
         self.note_ready(now);
         if self.handle.is_stopping() {
@@ -110,14 +115,16 @@ impl<C: Cluster> Server<C> {
         #[cfg(unix)]
         self.children.read(&mut self.scratch);
         self.run_jobs(now);
-        // Timers fire after all packets have been read, so that a waiting packet does not count as missing.
+        // Drain packets before firing timers, so that a packet waiting in the socket buffer is not mistaken for a timeout.
         let packets_wait = self.network.has_packets();
         let due = self.node.poll_timeout();
         if due.is_some_and(|due| due <= now && (!packets_wait || due + TIMERS_WAIT_MAX <= now)) {
             self.node.handle_timeout(now);
         }
         // Sending has made room for events. Waiting jobs and waiting clients take turns at using it.
-        if self.node.connections().waits_for_room() && self.handle.has_jobs(self.node.cluster()) {
+        if self.node.connections().awaits_cluster_capacity()
+            && self.handle.has_jobs(self.node.cluster())
+        {
             self.jobs_go_first = !self.jobs_go_first;
             if self.jobs_go_first {
                 self.run_jobs(now);
@@ -129,7 +136,7 @@ impl<C: Cluster> Server<C> {
         self.clients.write_rest(self.node.connections_mut());
     }
 
-    /// Handles what other nodes have sent.
+    /// Handles input from other nodes.
     fn read_network(&mut self, now: Instant) {
         let (network, scratch) = (&mut self.network, &mut self.scratch);
         let mut sink = sink(&mut self.node, now);
@@ -138,10 +145,10 @@ impl<C: Cluster> Server<C> {
         network.serve(CLOCK, &mut sink, scratch);
     }
 
-    /// Passes on outputs until there are none left.
-    pub(super) fn move_outputs(&mut self, now: Instant) {
+    /// Dispatches outputs until none remain.
+    pub(super) fn drain_outputs(&mut self, now: Instant) {
         for _ in 0..ROUNDS_MAX {
-            // These come first, as they may make the cluster send something.
+            // Handle files first, because their results may cause the cluster to send messages.
             let files = self.files.as_mut();
             let mut moved = files.is_some_and(|files| files.carry_out(now, &mut self.node.cluster));
             if moved {
@@ -171,9 +178,9 @@ impl<C: Cluster> Server<C> {
         }
     }
 
-    /// Runs the jobs of other threads.
+    /// Runs jobs submitted by other threads.
     fn run_jobs(&mut self, now: Instant) {
-        let mut share = CLOCK.share(TURN_SHARE);
+        let mut share = CLOCK.share(TURN_SLICE);
         while let Some(job) = self.handle.pop(self.node.cluster()) {
             self.node.with_cluster(now, |cluster| job(cluster, now));
             if share.is_over() {
@@ -182,12 +189,12 @@ impl<C: Cluster> Server<C> {
         }
     }
 
-    /// Passes the poll's events to the parts that own the tokens.
+    /// Routes each readiness event to the component that owns its token.
     fn note_ready(&mut self, now: Instant) {
         let node = &mut self.node;
         for event in &self.events {
             match event.token() {
-                // The log is written before each wait.
+                // Nothing to do here: logs, jobs and helper results are checked in every iteration.
                 WAKER => {}
                 SIGNALS => {
                     for signal in self.signals.iter_mut().flat_map(Signals::pending) {
@@ -260,10 +267,10 @@ impl<C: Cluster> Server<C> {
         }
     }
 
-    /// Answers the packets of DNS, within their share of the turn.
+    /// Responds to DNS query packets for at most one time slice.
     #[cfg(feature = "dns")]
     fn answer_packets(&mut self) {
-        let mut share = CLOCK.share(TURN_SHARE);
+        let mut share = CLOCK.share(TURN_SLICE);
         while let Some(questions) = &mut self.questions
             && let Some((length, from)) = questions.receive(&mut self.scratch)
         {
@@ -274,7 +281,7 @@ impl<C: Cluster> Server<C> {
                 Source::Elsewhere
             };
             if let Some(answer) = self.node.answer_packet(source, packet) {
-                // A resolver without an answer retries.
+                // If the response is lost, the resolver retries.
                 let _ = questions.send(self.poll.registry(), from, &answer);
             }
             if share.is_over() {
@@ -288,7 +295,7 @@ impl<C: Cluster> Server<C> {
             return;
         }
         let clients_max = process::clients_max();
-        let each = TURN_SHARE / u32::try_from(self.listeners.len()).unwrap_or(u32::MAX);
+        let each = TURN_SLICE / u32::try_from(self.listeners.len()).unwrap_or(u32::MAX);
         for (listener, service) in &mut self.listeners {
             let mut share = CLOCK.share(each);
             while !share.is_over() {
@@ -314,16 +321,16 @@ impl<C: Cluster> Server<C> {
                     );
                 }
                 if clients > clients_max {
-                    self.node.connections_mut().crowd_out(*service);
+                    self.node.connections_mut().evict_unauthenticated(*service);
                     self.clients.close_one(self.node.connections_mut());
-                    // The new client is read from before the next one may take its place.
+                    // Stop accepting, so that the new client is read from before another connection can evict it.
                     break;
                 }
             }
         }
     }
 
-    /// Reads once from every client that has sent something and is to be read from, within the turn's share.
+    /// Reads once from each readable client that is not paused, for at most one time slice.
     fn read_clients(&mut self, now: Instant) {
         let mut share = self.node.sessions().clients_share().every(4);
         for _ in 0..self.clients.continue_pass() {
@@ -341,37 +348,38 @@ impl<C: Cluster> Server<C> {
         }
     }
 
-    /// Ends a server that is stopping, once no data wait for its clients and no events for its owner, or the time is up.
-    pub(super) fn go_on_stopping(&mut self, now: Instant) {
+    /// Advances shutdown. The server stops once all client output and application events have been delivered, or the deadline
+    /// has passed.
+    pub(super) fn advance_shutdown(&mut self, now: Instant) {
         let clients_remain = self.node.connections().count() > 0;
         match self.life {
-            Life::Serving | Life::Stopped => return,
-            Life::Stopping { .. } if self.is_stop_deferred => return,
-            Life::Stopping { until }
-                if (self.node.connections().has_waiting() || self.node.has_untold())
+            ShutdownState::Serving | ShutdownState::Stopped => return,
+            ShutdownState::Stopping { .. } if self.is_stop_deferred => return,
+            ShutdownState::Stopping { until }
+                if (self.node.connections().has_waiting() || self.node.has_unseen_events())
                     && now < until =>
             {
                 return;
             }
-            Life::Stopping { .. } if self.node.left_by_client && clients_remain => {
+            ShutdownState::Stopping { .. } if self.node.left_by_client && clients_remain => {
                 let until = now + PARTING_TIMEOUT;
-                self.life = Life::Parting { until };
+                self.life = ShutdownState::Parting { until };
                 return;
             }
-            Life::Parting { until } if clients_remain && now < until => return,
-            Life::Stopping { .. } | Life::Parting { .. } => {}
+            ShutdownState::Parting { until } if clients_remain && now < until => return,
+            ShutdownState::Stopping { .. } | ShutdownState::Parting { .. } => {}
         }
         self.clients.close_all(self.node.connections_mut());
         if let Some(files) = &mut self.files {
             files.finish(now, &mut self.node.cluster);
         }
         self.node.settle(now);
-        self.life = Life::Stopped;
+        self.life = ShutdownState::Stopped;
         self.handle.close();
     }
 }
 
-/// Passes the network's events to the node.
+/// Returns a callback that forwards network events to the node.
 fn sink<C: Cluster>(node: &mut Node<C>, now: Instant) -> impl FnMut(NetworkEvent<'_>) {
     move |event| node.handle_network(now, event)
 }

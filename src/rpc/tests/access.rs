@@ -8,7 +8,7 @@ fn key(key: &str) -> Json {
 }
 
 #[test]
-fn command_before_handshake_is_refused_and_closes() {
+fn command_before_handshake_closes_connection() {
     for (command, body) in every_request() {
         if command == "handshake" {
             continue;
@@ -18,7 +18,7 @@ fn command_before_handshake_is_refused_and_closes() {
         assert_eq!(scene.ask(id, command, 5, body), "Handshake required");
         assert!(scene.is_ending(id), "{command}");
         scene.send(id, &request("handshake", 6, json!({"Version": 1})));
-        assert!(scene.receive(id).is_empty(), "nothing is read any more");
+        assert!(scene.receive(id).is_empty(), "further input is ignored");
     }
 }
 
@@ -36,7 +36,7 @@ fn unauthenticated_command_keeps_the_connection_open_and_is_answered_once() {
             "{command}"
         );
         assert!(!scene.is_ending(id));
-        // The same with a delayed body, and without one.
+        // Repeat with a delayed body, and with an omitted body.
         scene.send(id, &request(command, 8, NONE));
         assert_eq!(scene.values(id).len(), 1);
         if !body.is_null() {
@@ -54,7 +54,7 @@ fn unauthenticated_command_keeps_the_connection_open_and_is_answered_once() {
 }
 
 #[test]
-fn too_many_wrong_keys_close_the_connection() {
+fn repeated_auth_failures_close_connection() {
     let mut scene = Scene::with_key("secret");
     let id = scene.client();
     for seq in 1..=u64::from(FAILED_AUTHS_MAX) {
@@ -91,7 +91,7 @@ fn slow_handshakes_and_authentications_close_the_connection() {
 }
 
 #[test]
-fn unknown_command_is_refused_and_closes() {
+fn unknown_command_closes_connection() {
     let mut scene = Scene::new();
     let id = scene.client();
     assert_eq!(scene.ask(id, "nope", 4, NONE), "Unsupported command");

@@ -25,7 +25,7 @@ fn undecodable_bytes_close_that_client_only() {
 }
 
 #[test]
-fn a_wrong_body_closes_that_client_only() {
+fn malformed_body_closes_only_that_client() {
     for (command, body) in [
         ("event", json!({"Name": 5})),
         ("event", json!({"Payload": {}})),
@@ -44,7 +44,7 @@ fn a_wrong_body_closes_that_client_only() {
 }
 
 #[test]
-fn oversized_requests_are_refused_before_they_come() {
+fn oversized_request_is_rejected_by_declared_length() {
     let config = Config {
         request_bytes_max: 100_000,
         ..Config::default()
@@ -76,7 +76,7 @@ fn requests_behind_a_pending_join_are_bounded() {
 }
 
 #[test]
-fn a_client_that_does_not_read_is_not_read_from() {
+fn unread_responses_apply_backpressure() {
     let mut scene = Scene::new();
     let id = scene.client();
     let members = request("members", 2, NONE);
@@ -87,7 +87,7 @@ fn a_client_that_does_not_read_is_not_read_from() {
         assert!(sent < 100_000);
     }
     assert!(scene.node.connections().pending_bytes(id) < 1_000_000);
-    // Once the client reads, all its requests are answered.
+    // Once the client reads, every request gets a response.
     let mut answers = 0;
     loop {
         let values = scene.values(id);
@@ -100,7 +100,7 @@ fn a_client_that_does_not_read_is_not_read_from() {
 }
 
 #[test]
-fn a_held_client_continues_after_reading_half() {
+fn paused_client_resumes_below_low_watermark() {
     let mut scene = Scene::new();
     let id = scene.client();
     scene.send(id, &request("members", 2, NONE).repeat(10_000));

@@ -1,4 +1,4 @@
-//! Tests of each command, successful and refused.
+//! Success and error cases for each command.
 
 use super::*;
 use crate::model::{Member, MemberStatus, NetworkCommand, NetworkEvent, StreamId};
@@ -65,7 +65,7 @@ fn members_filtered_by_name_status_and_tags() {
             "{request}"
         );
     }
-    // The same request again is answered from the cache, which notices changes.
+    // Repeating a request after a membership change must not return the stale cached response.
     put(&mut scene, "web3", MemberStatus::Alive, &[]);
     let again = filtered(&mut scene, id, json!({"Name": "web."}));
     assert_eq!(again, ["web1", "web2", "web3"]);
@@ -89,7 +89,7 @@ fn members_filtered_invalid_regex_fails_with_a_message_and_an_empty_body() {
 }
 
 #[test]
-fn join_holds_back_later_requests_of_that_client_alone() {
+fn pending_join_blocks_only_its_own_client() {
     let now = Instant::now();
     let here = "127.0.0.1:7946".parse().unwrap();
     let serf = Serf::new(now, SerfConfig::new("n1", here), system_random()).unwrap();
@@ -131,7 +131,7 @@ fn join_holds_back_later_requests_of_that_client_alone() {
 }
 
 #[test]
-fn stats_asked_for_at_once_are_of_one_moment() {
+fn pipelined_stats_requests_share_a_snapshot() {
     let mut scene = Scene::new();
     let id = scene.client();
     let event = json!({"Name": "e"});
@@ -151,7 +151,7 @@ fn stats_asked_for_at_once_are_of_one_moment() {
 }
 
 #[test]
-fn stats_have_the_reference_s_sections_and_our_own() {
+fn stats_include_serf_and_extension_sections() {
     let mut scene = Scene::new();
     let id = scene.client();
     let (_, body) = scene.exchange(id, "stats", 1, NONE);
@@ -181,7 +181,7 @@ fn stats_have_the_reference_s_sections_and_our_own() {
 }
 
 #[test]
-fn leave_is_answered_and_then_told() {
+fn leave_responds_then_emits_left_event() {
     let mut scene = Scene::new();
     let id = scene.client();
     assert_eq!(scene.ask(id, "leave", 1, NONE), "");

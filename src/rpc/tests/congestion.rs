@@ -1,7 +1,7 @@
-//! Tests of slow subscribers: limits, dropped records, and back pressure.
+//! Slow subscribers: limits, dropped records and backpressure.
 
 use super::*;
-use crate::sessions::{Gathered, Overflow};
+use crate::sessions::{GatherBuffer, Overflow};
 
 fn scene(outbox_bytes_max: usize, overflow: Overflow) -> Scene {
     let config = Config {
@@ -24,7 +24,7 @@ fn event(seq: u64) -> Vec<u8> {
 }
 
 #[test]
-fn a_subscriber_that_never_reads_costs_others_nothing_for_long() {
+fn stalled_subscriber_delays_others_only_briefly() {
     let mut scene = scene(256 * 1024, Overflow::Drop);
     let (stalled, reader, publisher) = (
         subscriber(&mut scene),
@@ -44,12 +44,12 @@ fn a_subscriber_that_never_reads_costs_others_nothing_for_long() {
         }
     }
     received += scene.values(reader).len() / 2;
-    assert_eq!(received, 2_500, "the other has lost nothing");
+    assert_eq!(received, 2_500, "the active reader loses nothing");
     assert!(waited <= Duration::from_secs(1), "{waited:?}");
     assert!(scene.node.connections().pending_bytes(stalled) <= 256 * 1024);
     let counters = scene.node.sessions().figures();
     let kept = scene.values(stalled).len() as u64 / 2;
-    assert_eq!(kept + counters.dropped, 2_500, "what is dropped is counted");
+    assert_eq!(kept + counters.dropped, 2_500, "every drop is counted");
 }
 
 #[test]
@@ -59,7 +59,7 @@ fn a_subscriber_that_keeps_reading_loses_nothing() {
     let burst: Vec<u8> = (0..5_000).flat_map(event).collect();
     let mut sent = &burst[..];
     let (mut received, mut answered) = (Vec::new(), 0);
-    let (mut rounds, mut gathered) = (0, Gathered::default());
+    let (mut rounds, mut gathered) = (0, GatherBuffer::default());
     while answered < 5_000 {
         rounds += 1;
         assert!(rounds < 25_000);
@@ -91,7 +91,7 @@ fn a_subscriber_that_keeps_reading_loses_nothing() {
 }
 
 #[test]
-fn a_burst_to_many_subscribers_takes_several_turns() {
+fn large_fan_out_spans_several_iterations() {
     const SUBSCRIBERS: usize = 100;
     const EVENTS: u64 = 500;
     let mut scene = scene(1024 * 1024, Overflow::Drop);
@@ -108,7 +108,7 @@ fn a_burst_to_many_subscribers_takes_several_turns() {
             .iter()
             .map(|id| scene.node.connections().pending_bytes(*id))
             .sum();
-        // Received and scheduled requests have one limit each, and an event is never divided.
+        // Newly received and deferred requests each have a fan-out quota, and an event is never split.
         assert!(queued < 9 * 1024 * 1024, "{queued}");
         for id in &subscribers {
             let bytes = scene.node.connections().pending_bytes(*id);
@@ -119,7 +119,7 @@ fn a_burst_to_many_subscribers_takes_several_turns() {
             break;
         }
         turns += 1;
-        // Other clients are answered in between.
+        // Other clients are served in between.
         scene
             .node
             .handle_bytes(scene.now, other, &request("members", turns, NONE));
@@ -148,7 +148,7 @@ fn responses_are_never_dropped() {
 }
 
 #[test]
-fn a_full_subscriber_may_be_disconnected_instead() {
+fn disconnect_policy_closes_overflowing_subscriber() {
     let mut scene = scene(1000, Overflow::Disconnect);
     let (full, publisher) = (subscriber(&mut scene), scene.client());
     publish(&mut scene, publisher, 10);
@@ -175,7 +175,7 @@ fn drops_are_shown_in_stats_by_client() {
     assert!(scene.node.connections().pending_bytes(full) <= 1000);
 }
 
-/// Publishes events, as soon as the server lets it.
+/// Publishes events as fast as backpressure allows.
 fn publish(scene: &mut Scene, publisher: SessionId, count: u64) {
     for seq in 0..count {
         scene.send(publisher, &event(seq));
@@ -185,9 +185,9 @@ fn publish(scene: &mut Scene, publisher: SessionId, count: u64) {
     }
 }
 
-/// A figure of the section `rpc` of `stats`.
+/// Returns a value from the `rpc` section of `stats`.
 fn figure(scene: &mut Scene, id: SessionId, name: &str) -> u64 {
-    // Answers are shown again for a while.
+    // Advance the clock to bypass the cached `stats` response.
     scene.wait(Duration::from_secs(1));
     let (_, body) = scene.exchange(id, "stats", 1, NONE);
     text(field(&body.unwrap(), "rpc"), name).parse().unwrap()
@@ -202,7 +202,7 @@ fn with_memory(memory_bytes_max: usize) -> Scene {
 }
 
 #[test]
-fn responses_are_counted_until_they_are_taken() {
+fn responses_count_toward_memory_until_sent() {
     let mut scene = Scene::new();
     let [reader, other, asker] = [0; 3].map(|_| scene.client());
     for id in [reader, other] {
@@ -218,7 +218,7 @@ fn responses_are_counted_until_they_are_taken() {
 }
 
 #[test]
-fn unused_buffers_make_way_before_any_record() {
+fn pooled_buffers_are_freed_before_records() {
     let mut scene = with_memory(1_200_000);
     let (stalled, publisher) = (subscriber(&mut scene), scene.client());
     let greedy = [scene.client(), scene.client()];
@@ -255,7 +255,7 @@ fn the_newest_record_is_always_kept() {
     assert_eq!(times(&mut scene, stalled), [3]);
 }
 
-/// The times of the events that a client receives now.
+/// Returns the Lamport times of the events queued for a client.
 fn times(scene: &mut Scene, id: SessionId) -> Vec<u64> {
     let records = scene.values(id).into_iter().skip(1).step_by(2);
     records.map(|record| number(&record, "LTime")).collect()
@@ -275,7 +275,7 @@ fn unread_responses_of_all_clients_are_bounded() {
 }
 
 #[test]
-fn publishers_wait_neither_for_a_short_queue_nor_for_a_trickle() {
+fn short_backlog_or_trickling_reader_does_not_block_publishers() {
     let mut scene = scene(1024 * 1024, Overflow::Drop);
     let (slow, publisher) = (subscriber(&mut scene), scene.client());
     let burst: Vec<u8> = (0..500).flat_map(event).collect();
@@ -283,7 +283,7 @@ fn publishers_wait_neither_for_a_short_queue_nor_for_a_trickle() {
     assert_eq!(scene.values(publisher).len(), 500);
     scene.send(publisher, &burst.repeat(3));
     let mut answered = scene.values(publisher).len();
-    assert!(answered < 1500, "it waits for the subscriber");
+    assert!(answered < 1500, "the publisher waits for the subscriber");
     for _ in 0..10 {
         scene.wait(Duration::from_millis(100));
         scene.node.connections_mut().handle_sent(slow, 4096);
@@ -293,7 +293,7 @@ fn publishers_wait_neither_for_a_short_queue_nor_for_a_trickle() {
 }
 
 #[test]
-fn requests_that_are_never_complete_are_bounded() {
+fn incomplete_requests_have_bounded_memory() {
     let most = 1 << 20;
     let mut scene = with_memory(most);
     let body = json!({"Name": "e", "Payload": vec![0; 300_000]});
@@ -316,9 +316,9 @@ fn requests_that_are_never_complete_are_bounded() {
     assert_eq!(scene.values(last).len(), 1);
 }
 
-/// However many clients ask what may take long, the others are answered first.
+/// Cheap requests are served first, regardless of how many expensive requests are queued.
 #[test]
-fn quick_requests_go_before_those_that_may_take_long() {
+fn cheap_requests_run_before_expensive_requests() {
     let mut scene = Scene::new();
     let now = scene.now;
     let long = [
@@ -340,7 +340,10 @@ fn quick_requests_go_before_those_that_may_take_long() {
     let answered = |scene: &Scene, id| scene.node.connections().pending_bytes(id) > 0;
     assert!(answered(&scene, quick));
     assert!(!long.iter().any(|(id, _)| answered(&scene, *id)));
-    assert!(scene.node.has_work(), "the loop does not sleep on them");
+    assert!(
+        scene.node.has_work(),
+        "deferred requests count as pending work"
+    );
     scene.node.handle_ready(now);
     assert!(long.iter().all(|(id, _)| answered(&scene, *id)));
 }

@@ -1,10 +1,10 @@
-//! Answers that list thousands of members, and clients that don't read them.
+//! Responses that list thousands of members, including to clients that do not read them.
 
 use super::*;
 use crate::rpc::OUTBOX_HIGH_WATER_BYTES;
 use crate::sessions::lists::tests::{cluster, member};
 
-/// Members of which a list has two megabytes.
+/// Enough members for a 2 MB list.
 const MEMBERS: usize = 10_000;
 
 fn changed(at: usize) -> crate::model::Member {
@@ -19,7 +19,7 @@ fn scene(members: usize, memory_bytes_max: usize) -> Scene<Fleet> {
     Scene::before(Instant::now(), config, cluster(members))
 }
 
-/// Reads like a client that takes all that it gets.
+/// Reads until the server has nothing more to send.
 fn read_on(scene: &mut Scene<Fleet>, id: SessionId) -> Vec<Value> {
     let mut bytes = Vec::new();
     loop {
@@ -38,7 +38,7 @@ fn names(body: &Value) -> Vec<String> {
 }
 
 #[test]
-fn others_are_served_while_a_long_answer_is_made() {
+fn other_clients_are_served_during_large_response() {
     let mut scene = scene(MEMBERS, 8 << 20);
     let (large, other) = (scene.client(), scene.client());
     let filter = json!({"Name": r"node-\d+", "Status": "", "Tags": null});
@@ -50,11 +50,15 @@ fn others_are_served_while_a_long_answer_is_made() {
         .node
         .handle_bytes(scene.now, large, &requests.concat());
     let (mut turns, mut received) = (0, Vec::new());
-    let mut gathered = Gathered::default();
+    let mut gathered = GatherBuffer::default();
     loop {
         let coordinate = request("get-coordinate", turns, json!({"Node": "n1"}));
         scene.node.handle_bytes(scene.now, other, &coordinate);
-        assert_eq!(scene.receive_now(other).len(), 2, "it is answered at once");
+        assert_eq!(
+            scene.receive_now(other).len(),
+            2,
+            "the other client is served immediately"
+        );
         let pending = scene.node.connections().pending_bytes(large);
         assert!(pending < 2 * OUTBOX_HIGH_WATER_BYTES, "{pending}");
         if pending == 0 && !scene.node.has_ready() {
@@ -85,7 +89,7 @@ fn others_are_served_while_a_long_answer_is_made() {
 }
 
 #[test]
-fn events_do_not_interrupt_an_answer() {
+fn events_do_not_interleave_with_large_response() {
     let mut scene = scene(MEMBERS, 8 << 20);
     let (id, publisher) = (scene.client(), scene.client());
     assert_eq!(scene.ask(id, "stream", 1, json!({"Type": "*"})), "");
@@ -114,7 +118,7 @@ fn events_do_not_interrupt_an_answer() {
 }
 
 #[test]
-fn clients_that_never_read_hold_an_answer_once() {
+fn stalled_clients_share_one_response() {
     let mut scene = scene(MEMBERS, 8 << 20);
     for _ in 0..200 {
         let id = scene.client();
@@ -125,9 +129,9 @@ fn clients_that_never_read_hold_an_answer_once() {
     assert!(held < 1 << 20, "{held}");
 }
 
-/// Each client gets the members of another moment, so none shares with others.
+/// Each client gets a different snapshot of the members, so no parts are shared.
 #[test]
-fn answers_wait_for_memory_and_clients_that_do_not_read_make_way() {
+fn stalled_clients_are_evicted_when_responses_need_memory() {
     let most = 1 << 20;
     let mut scene = scene(MEMBERS, most);
     let mut clients = Vec::new();
@@ -144,12 +148,16 @@ fn answers_wait_for_memory_and_clients_that_do_not_read_make_way() {
         assert!(held <= most, "{held}");
     }
     let last = clients.pop().unwrap();
-    assert_eq!(scene.node.connections().pending_bytes(last), 0, "it waits");
+    assert_eq!(
+        scene.node.connections().pending_bytes(last),
+        0,
+        "the last client waits for memory"
+    );
     let small = scene.client();
     assert!(scene.exchange(small, "stats", 1, NONE).1.is_some());
-    // The first one reads, if slowly.
+    // The first client reads, although slowly.
     let reader = clients[0];
-    let mut gathered = Gathered::default();
+    let mut gathered = GatherBuffer::default();
     let (mut closed, mut received) = (Vec::new(), Vec::new());
     for _ in 0..100 {
         scene.wait(Duration::from_millis(100));
@@ -172,7 +180,7 @@ fn answers_wait_for_memory_and_clients_that_do_not_read_make_way() {
 }
 
 #[test]
-fn a_client_that_stops_reading_a_long_answer_is_closed_after_a_minute() {
+fn client_stalled_on_large_response_times_out() {
     let mut scene = scene(MEMBERS, 8 << 20);
     let (stalled, idle, done) = (scene.client(), scene.client(), scene.client());
     scene.send(stalled, &request("members", 1, NONE));
@@ -194,7 +202,7 @@ fn a_client_that_stops_reading_a_long_answer_is_closed_after_a_minute() {
 }
 
 #[test]
-fn a_client_that_goes_in_the_middle_leaves_nothing() {
+fn disconnect_during_large_response_leaks_nothing() {
     let mut scene = scene(MEMBERS, 1 << 20);
     for _ in 0..3 {
         let ids = [0; 20].map(|_| scene.client());

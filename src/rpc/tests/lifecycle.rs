@@ -1,4 +1,4 @@
-//! Tests of connecting and disconnecting: a client's state is removed with it.
+//! Connection lifecycle, including the cleanup of a client's state on disconnect.
 
 use super::*;
 use crate::model::RpcFigures;
@@ -40,7 +40,7 @@ fn client_disconnect_cleans_up_all_resources() {
     let now = scene.now;
     scene.node.handle_gone(now, id);
     assert_eq!(scene.node.sessions().gauges(), RpcFigures::default());
-    // Later records for it have no effect.
+    // Later records and input for the disconnected client are ignored.
     scene.log.push(Level::Error, None, "line");
     scene.wait(Duration::from_secs(60));
     scene.node.handle_bytes(scene.now, id, b"\xff");
@@ -50,7 +50,7 @@ fn client_disconnect_cleans_up_all_resources() {
 }
 
 #[test]
-fn a_slot_used_again_is_not_mistaken_for_the_old_client() {
+fn stale_session_id_does_not_alias_reused_slot() {
     let mut scene = Scene::new();
     let old = scene.client();
     subscribe_to_everything(&mut scene, old);
@@ -64,7 +64,7 @@ fn a_slot_used_again_is_not_mistaken_for_the_old_client() {
 }
 
 #[test]
-fn the_limit_of_clients_is_told() {
+fn client_over_limit_receives_error() {
     let config = Config {
         clients_max: 2,
         ..Config::default()
@@ -84,7 +84,7 @@ fn the_limit_of_clients_is_told() {
 }
 
 #[test]
-fn silent_connections_keep_nobody_out() {
+fn idle_connections_do_not_lock_out_clients() {
     let config = Config {
         clients_max: 2,
         handshakes_max: 3,
@@ -99,7 +99,7 @@ fn silent_connections_keep_nobody_out() {
     for id in closed {
         scene.node.handle_gone(scene.now, id);
     }
-    // A client that does the handshake is accepted, and new connections no longer displace it.
+    // A client that completes the handshake can no longer be evicted by new connections.
     let (first, second) = (scene.client(), scene.client());
     for _ in 0..100 {
         scene.connect();
@@ -110,7 +110,7 @@ fn silent_connections_keep_nobody_out() {
 }
 
 #[test]
-fn the_filters_of_a_client_are_bounded() {
+fn filters_per_client_are_limited() {
     let config = Config {
         filters_max: 100,
         ..Config::default()
@@ -129,7 +129,7 @@ fn the_filters_of_a_client_are_bounded() {
     );
     assert_eq!(scene.ask(id, "stop", 3, json!({"Stop": 1})), "");
     assert_eq!(scene.ask(id, "stream", 4, filters(100)), "");
-    // A longer list is not even read.
+    // An overlong list is rejected without being parsed.
     let other = scene.client();
     let list = "user,".repeat(100) + "nonsense";
     let error = scene.ask(other, "stream", 1, json!({"Type": list}));
@@ -137,7 +137,7 @@ fn the_filters_of_a_client_are_bounded() {
 }
 
 #[test]
-fn the_queries_of_a_client_are_bounded() {
+fn queries_per_client_are_limited() {
     let config = Config {
         queries_max: 3,
         ..Config::default()
@@ -157,14 +157,14 @@ fn the_queries_of_a_client_are_bounded() {
 }
 
 #[test]
-fn many_clients_at_once_share_a_turn() {
+fn busy_clients_get_equal_time_slices() {
     let mut scene = Scene::new();
     let clients: Vec<_> = (0..100).map(|_| scene.client()).collect();
     let requests = request("members", 1, NONE).repeat(1000);
     for id in &clients {
         scene.node.handle_bytes(scene.now, *id, &requests);
     }
-    // Each has had its share, some of it is left for later turns, and no client is forgotten.
+    // Every client got one time slice, and the remaining requests are deferred to later iterations.
     assert!(scene.node.has_ready());
     let pending = |id: &SessionId| scene.node.connections().pending_bytes(*id);
     assert!(pending(&clients[99]) > 0);
@@ -188,14 +188,14 @@ fn an_idle_server_sets_no_timers() {
     subscribe_to_everything(&mut scene, id);
     scene.wait(Duration::from_secs(60));
     assert_eq!(scene.node.sessions().poll_timeout(), None);
-    // Nor does it run another turn for its monitors without a new line.
+    // Monitors cause no extra event loop iterations unless there is a new log line.
     assert!(!scene.node.rpc.has_log());
     scene.log.push(Level::Info, None, "line");
     assert!(scene.node.rpc.has_log());
 }
 
 #[test]
-fn a_client_that_does_not_read_its_last_answer_is_closed() {
+fn closing_client_that_never_reads_times_out() {
     let mut scene = Scene::new();
     let id = scene.client();
     scene.send(id, &request("nope", 1, NONE));

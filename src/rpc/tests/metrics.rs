@@ -1,10 +1,10 @@
-//! The page of metrics.
+//! The metrics page.
 
 use super::*;
 use crate::model::{Member, MemberStatus};
 
 #[test]
-fn the_page_has_types_and_shows_failed_members_first() {
+fn metrics_page_has_types_and_lists_failed_members_first() {
     let config = Config {
         metrics_members_max: 2,
         ..Config::default()

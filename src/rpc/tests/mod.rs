@@ -1,4 +1,4 @@
-//! Tests of the server: bytes go in, bytes come out, with a simulated clock.
+//! Byte-level tests of the RPC server, driven by a simulated clock.
 
 mod access;
 mod bad_input;
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use rmpv::Value;
 use serde_json::{Value as Json, json};
 
-use super::{Config, Flushed, Gathered, Peer, Service, SessionId, Sessions};
+use super::{Config, Flushed, GatherBuffer, Peer, Service, SessionId, Sessions};
 use crate::cluster::Cluster;
 use crate::fleet::Fleet;
 use crate::lone::{lone_config, lone_node};
@@ -25,7 +25,7 @@ use crate::node::Node;
 use crate::serf::{Serf, SerfConfig};
 use crate::util::log_ring::LogRing;
 
-/// A server in front of a cluster of one node, and the time.
+/// Test harness: a server in front of a single-node cluster, with a simulated clock.
 struct Scene<C = Serf> {
     now: Instant,
     node: Node<C>,
@@ -33,7 +33,7 @@ struct Scene<C = Serf> {
     next_port: u16,
 }
 
-/// The body of a request that has none.
+/// Placeholder for requests without a body.
 const NONE: Json = Json::Null;
 
 /// A header with its optional body.
@@ -59,7 +59,7 @@ impl Scene {
 }
 
 impl Scene<Fleet> {
-    /// A server in front of a cluster that has other members too.
+    /// Creates a server in front of a cluster to which other members can be added.
     fn with_others(config: Config) -> Self {
         Self::before(Instant::now(), config, Fleet::new("n1"))
     }
@@ -86,7 +86,7 @@ impl<C: Cluster> Scene<C> {
         self.node.accept(self.now, peer, Service::Rpc)
     }
 
-    /// Connects a client and does the handshake.
+    /// Connects a client and completes the handshake.
     fn client(&mut self) -> SessionId {
         let id = self.connect();
         assert_eq!(self.ask(id, "handshake", 0, json!({"Version": 1})), "");
@@ -107,7 +107,7 @@ impl<C: Cluster> Scene<C> {
     fn receive(&mut self, id: SessionId) -> Vec<u8> {
         let mut bytes = Vec::new();
         let mut left = self.node.connections().pending_bytes(id);
-        let mut gathered = Gathered::default();
+        let mut gathered = GatherBuffer::default();
         while left > 0 {
             let pending = self.node.connections().pending(id, &mut gathered);
             let count = pending.len();
@@ -139,7 +139,7 @@ impl<C: Cluster> Scene<C> {
         (header, values.pop())
     }
 
-    /// Offers all sockets what waits for them. They take nothing.
+    /// Simulates a flush in which no socket accepts any data.
     fn offer(&mut self) {
         while self.node.connections_mut().poll_dirty().is_some() {}
     }
@@ -149,12 +149,12 @@ impl<C: Cluster> Scene<C> {
         values(&self.receive(id))
     }
 
-    /// The values that wait for a client, without a further turn.
+    /// Returns the values queued for a client, without running another iteration.
     fn receive_now(&mut self, id: SessionId) -> Vec<Value> {
         let bytes = self
             .node
             .connections()
-            .pending(id, &mut Gathered::default())
+            .pending(id, &mut GatherBuffer::default())
             .to_vec();
         self.node.connections_mut().handle_sent(id, bytes.len());
         values(&bytes)
@@ -183,7 +183,7 @@ impl<C: Cluster> Scene<C> {
     }
 }
 
-/// Whole values in their order.
+/// Decodes a sequence of complete values.
 fn values(mut bytes: &[u8]) -> Vec<Value> {
     let mut values = Vec::new();
     while !bytes.is_empty() {
@@ -192,7 +192,7 @@ fn values(mut bytes: &[u8]) -> Vec<Value> {
     values
 }
 
-/// The value as the server sends it.
+/// Converts JSON to the MessagePack value that the server would send.
 fn value(json: &Json) -> Value {
     rmpv::decode::read_value(&mut &*encode(json)).unwrap()
 }

@@ -1,4 +1,4 @@
-//! A response has the form that its command has, however a cluster ends the operation.
+//! A response's shape depends only on its command, regardless of how the cluster completes the operation.
 
 use super::*;
 use crate::cluster::Output;
@@ -7,7 +7,7 @@ use crate::model::{
 };
 use crate::wire::rpc::Command;
 
-/// A cluster that ends all operations in the same way, or forgets them, and its queries too.
+/// A cluster that completes every operation with the same outcome. Without an outcome, it never completes operations or queries.
 struct Ends {
     fleet: Fleet,
     outcome: Option<Outcome>,
@@ -70,7 +70,7 @@ impl Cluster for Ends {
 }
 
 #[test]
-fn every_outcome_is_answered_in_the_form_of_its_command() {
+fn response_shape_matches_command_for_every_outcome() {
     let error = || ClusterError::Other("no".to_owned());
     let keys = |error| Outcome::Keys {
         report: Default::default(),
@@ -84,7 +84,7 @@ fn every_outcome_is_answered_in_the_form_of_its_command() {
         (Outcome::Done(Ok(())), ""),
         (Outcome::Done(Err(error())), "no"),
         (Outcome::Left, ""),
-        // One of two addresses answered.
+        // One of two addresses responded.
         (joined(1), ""),
         (joined(0), "1 error occurred:\n\t* nobody there\n\n"),
         (keys(None), ""),
@@ -119,7 +119,7 @@ fn every_outcome_is_answered_in_the_form_of_its_command() {
     }
 }
 
-/// A server whose cluster never ends anything, and a client.
+/// Returns a server whose cluster never completes anything, and a connected client.
 fn forgetful() -> (Scene<Ends>, SessionId) {
     let fleet = Fleet::new("n1");
     let outcome = None;
@@ -130,7 +130,7 @@ fn forgetful() -> (Scene<Ends>, SessionId) {
 }
 
 #[test]
-fn what_the_cluster_forgets_ends_for_the_client() {
+fn abandoned_operation_times_out() {
     let (mut scene, id) = forgetful();
     scene.send(
         id,
@@ -149,11 +149,11 @@ fn what_the_cluster_forgets_ends_for_the_client() {
         (number(&answers[1], "Num"), number(&answers[2], "Seq")),
         (0, 2)
     );
-    assert_eq!(scene.node.poll_timeout(), None, "nothing is left to do");
+    assert_eq!(scene.node.poll_timeout(), None, "no timers remain");
 }
 
 #[test]
-fn a_query_whose_time_is_over_ends_for_the_client() {
+fn abandoned_query_times_out() {
     for (timeout, lasts) in [(Duration::from_secs(3), 3), (Duration::ZERO, 30)] {
         let (mut scene, id) = forgetful();
         let body = json!({"Name": "load", "Timeout": timeout.as_nanos() as u64});
@@ -168,7 +168,7 @@ fn a_query_whose_time_is_over_ends_for_the_client() {
 }
 
 #[test]
-fn names_of_internal_queries_are_reserved_in_front_of_any_cluster() {
+fn internal_query_names_are_reserved_for_any_backend() {
     let (mut scene, id) = forgetful();
     let mut ask = |name: &str| scene.ask(id, "query", 1, json!({"Name": name}));
     let reserved = "Queries cannot contain the '_serf_' prefix";

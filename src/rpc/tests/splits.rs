@@ -1,4 +1,4 @@
-//! Requests in any split get the same responses.
+//! Responses do not depend on how the request bytes are split across reads.
 
 use proptest::prelude::*;
 
@@ -27,7 +27,7 @@ fn steady_requests() -> Vec<(&'static str, Json)> {
 
 proptest! {
     #[test]
-    fn any_split_gives_the_same_answers(
+    fn responses_are_independent_of_read_boundaries(
         cuts in proptest::collection::vec(any::<proptest::sample::Index>(), 0..20),
         order in Just((0..17usize).collect::<Vec<_>>()).prop_shuffle(),
     ) {

@@ -1,4 +1,4 @@
-//! Tests of streams, monitors, queries and their answers.
+//! Streams, monitors, queries and query responses.
 
 use super::*;
 use crate::util::log_ring::Level;
@@ -86,7 +86,7 @@ fn nothing_follows_the_reply_to_stop() {
 }
 
 #[test]
-fn monitor_replays_and_follows_from_its_level_on() {
+fn monitor_replays_and_streams_at_requested_level() {
     let mut scene = Scene::new();
     let id = scene.client();
     scene.log.push(Level::Debug, None, "d1");
@@ -118,7 +118,7 @@ fn each_monitor_gets_each_line_once() {
     let mut scene = Scene::new();
     let clients = [scene.client(), scene.client(), scene.client()];
     for (id, line) in clients.into_iter().zip(["a", "b", "c"]) {
-        // This one waits while the monitor is opened.
+        // This line is still pending when the monitor is opened.
         scene.log.push(Level::Info, None, line);
         scene.send(id, &request("monitor", 1, json!({"LogLevel": "info"})));
     }
@@ -177,11 +177,14 @@ fn query_ack_response_done() {
         ]
     );
     scene.wait(Duration::from_secs(60));
-    assert!(records(&mut scene, asker).is_empty(), "done comes once");
+    assert!(
+        records(&mut scene, asker).is_empty(),
+        "done is sent only once"
+    );
 }
 
 #[test]
-fn query_registration_is_gone_at_the_deadline() {
+fn query_registration_expires_at_deadline() {
     let mut scene = Scene::new();
     let id = scene.client();
     assert_eq!(scene.ask(id, "stream", 1, stream("query")), "");

@@ -17,9 +17,9 @@ use rand::rngs::StdRng;
 use crate::model::Coordinate;
 use crate::util::msgpack;
 
-/// Largest share of the error estimate that one observation can change.
+/// Maximum weight of one observation in the error estimate.
 const ERROR_SHARE: f64 = 0.25;
-/// Largest share of the distance error that one observation can correct.
+/// Maximum fraction of the distance error that one observation can correct.
 const MOVE_SHARE: f64 = 0.25;
 /// Number of observations that the adjustment term averages.
 const ADJUSTMENT_WINDOW: usize = 20;
@@ -31,14 +31,14 @@ const GRAVITY_RHO_SECONDS: f64 = 150.0;
 const ZERO_THRESHOLD: f64 = 1.0e-6;
 /// Longer round-trip times are rejected.
 const RTT_MAX: Duration = Duration::from_secs(10);
-/// No part of a coordinate is larger, in seconds. Those of real nodes are far below, as round trips are at most
-/// [`RTT_MAX`].
+/// Upper bound for each component of a coordinate, in seconds. Real coordinates are far smaller, because round-trip times are at
+/// most [`RTT_MAX`].
 const PART_MAX: f64 = 1000.0;
 
 /// The only version of the encoding.
 const VERSION: u8 = 1;
 
-/// Why an observation was not used.
+/// Why an observation was rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum Rejected {
     /// The version of the other node's coordinate is unknown.
@@ -47,7 +47,7 @@ pub enum Rejected {
     /// The other node's coordinate can't be decoded.
     #[error("malformed coordinate in ack: {0}")]
     Malformed(#[from] rmp_serde::decode::Error),
-    /// The other node's coordinate is impossible.
+    /// The peer's coordinate has the wrong dimensions or an out-of-range component.
     #[error(
         "invalid coordinate: wrong dimensionality, a component above {PART_MAX}, or a negative height or error"
     )]
@@ -213,7 +213,7 @@ impl CoordinateClient {
     }
 }
 
-/// Adds a round-trip time and returns the median of the last ones; of two the larger.
+/// Adds a round-trip time and returns the median of the window. With two samples, returns the larger.
 fn median(latencies: &mut Vec<f64>, seconds: f64) -> f64 {
     if latencies.len() == LATENCY_WINDOW {
         latencies.remove(0);
@@ -233,7 +233,7 @@ fn origin(dimensions: usize) -> Coordinate {
 
 fn is_valid(coordinate: &Coordinate) -> bool {
     let places = coordinate.vec.iter().chain([&coordinate.adjustment]);
-    // NaN is in no range.
+    // NaN fails every range check.
     places.into_iter().all(|part| part.abs() <= PART_MAX)
         && [coordinate.error, coordinate.height]
             .iter()

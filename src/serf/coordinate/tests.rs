@@ -89,7 +89,7 @@ fn apart(a: (f64, f64), b: (f64, f64)) -> f64 {
 }
 
 #[test]
-fn nodes_on_a_grid_find_their_distances() {
+fn grid_distances_converge() {
     let place = |node: usize| ((node % 5) as f64, (node / 5) as f64);
     Network::new(25, move |a, b| 0.010 * apart(place(a), place(b)))
         .assert_errors_within(0.0016, 0.0230);
@@ -108,7 +108,7 @@ fn noise_is_averaged() {
 }
 
 #[test]
-fn height_takes_up_what_the_plane_cannot() {
+fn height_models_non_euclidean_latency() {
     const RADIUS: f64 = 0.100;
     const NODES: usize = 25;
     let place = |node: usize| {
@@ -140,7 +140,7 @@ fn height_takes_up_what_the_plane_cannot() {
 }
 
 #[test]
-fn gravity_pulls_the_cloud_to_the_centre() {
+fn gravity_pulls_nodes_toward_origin() {
     const SIDE: f64 = 0.5;
     let network = Network::new(4, |a, b| {
         if a % 2 == 0 && b % 2 == 0 {
@@ -163,7 +163,7 @@ fn gravity_pulls_the_cloud_to_the_centre() {
     assert_within(runs.collect(), 0.8);
 }
 
-/// Distance of the nodes' centre from the origin.
+/// Distance of the nodes' center from the origin.
 fn off_centre(clients: &[CoordinateClient]) -> f64 {
     let middle = |axis: usize| {
         let places = clients.iter().map(|client| client.own().vec[axis]);
@@ -183,7 +183,7 @@ fn observe(client: &mut CoordinateClient, there: Coordinate, rtt: Duration) -> b
 }
 
 #[test]
-fn coordinates_that_are_no_place_are_refused() {
+fn out_of_range_coordinates_are_rejected() {
     let rtt = Duration::from_millis(10);
     for bad in [f64::NAN, f64::INFINITY, f64::NEG_INFINITY, 1.7e308, -1e4] {
         let spoilers: [fn(&mut Coordinate, f64); 4] = [
@@ -208,7 +208,7 @@ fn coordinates_that_are_no_place_are_refused() {
 }
 
 #[test]
-fn other_spaces_and_long_round_trips_are_refused() {
+fn wrong_dimensions_and_long_rtts_are_rejected() {
     let rtt = Duration::from_millis(10);
     assert!(!observe(&mut client(), origin(7), rtt));
     let (mut client, there) = (client(), Coordinate::default());
@@ -218,7 +218,7 @@ fn other_spaces_and_long_round_trips_are_refused() {
 }
 
 #[test]
-fn a_round_trip_of_nothing_is_used() {
+fn zero_rtt_is_accepted() {
     let mut client = client();
     let there = Coordinate::default();
     assert!(observe(&mut client, there, Duration::ZERO));
@@ -226,7 +226,7 @@ fn a_round_trip_of_nothing_is_used() {
 }
 
 #[test]
-fn the_median_rides_out_a_spike() {
+fn median_filters_latency_spike() {
     let mut window = Vec::new();
     let medians: Vec<f64> = [0.201, 0.200, 0.207, 1.9, 0.203, 0.199]
         .into_iter()
@@ -247,7 +247,7 @@ fn a_peer_is_remembered_until_forgotten() {
 }
 
 #[test]
-fn a_broken_coordinate_starts_over_and_is_counted() {
+fn invalid_local_coordinate_is_reset_and_counted() {
     let mut client = client();
     client.own.vec[0] = f64::NAN;
     observe(&mut client, Coordinate::default(), Duration::from_millis(1));
@@ -258,7 +258,7 @@ fn a_broken_coordinate_starts_over_and_is_counted() {
 proptest! {
     /// Whatever numbers other nodes send, this node's coordinate stays valid.
     #[test]
-    fn the_own_coordinate_is_always_valid(
+    fn local_coordinate_stays_valid(
         observations in proptest::collection::vec(
             (proptest::collection::vec(-PART_MAX..PART_MAX, 11), 0u64..11_000_000), 1..50
         )
@@ -281,7 +281,7 @@ proptest! {
 
 /// Computed with Serf's formulas (`updateVivaldi`).
 #[test]
-fn the_first_observation_changes_the_error_as_in_the_reference() {
+fn first_observation_updates_error_like_serf() {
     let mut here = clients(1, 8).remove(0);
     let there = here.own().clone();
     let rtt = Duration::from_millis(100);

@@ -276,7 +276,7 @@ impl Delivery {
     /// Hands this node's events over to another member while the node is leaving. Returns whether the leave has to wait for that.
     ///
     /// Serf agents cannot confirm events, so a node that knows no other members does not wait.
-    pub(super) fn hand_over(&mut self, cx: &Context, is_leaving: bool) -> bool {
+    pub(super) fn finish_fan_out(&mut self, cx: &Context, is_leaving: bool) -> bool {
         let has_peer =
             || self.has_met_serfling() && cx.gossip.present() > 1 + cx.gossip.serf_agents();
         let is_pending = is_leaving && has_peer() && !self.syncs.is_handed_over(&self.inbox);

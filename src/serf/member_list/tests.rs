@@ -12,7 +12,7 @@ fn node(name: &str) -> Member {
     Member::alive(name, IpAddr::V4(Ipv4Addr::LOCALHOST), 7946)
 }
 
-/// A member list with short methods, so that tests read as a conversation.
+/// A member list with shorthand methods and a simulated clock.
 struct Talk {
     now: Instant,
     config: SerfConfig,
@@ -51,7 +51,7 @@ impl Talk {
             .handle_intent(self.now, name, ltime, Intent::Join)
     }
 
-    /// Serf's agents say this when they join, and when they refute that they leave or are removed.
+    /// Serf agents send this intent both to join and to refute a leave or prune.
     fn stay(&mut self, name: &str, ltime: u64) -> IntentReaction {
         self.members
             .handle_intent(self.now, name, ltime, Intent::Stay)
@@ -85,7 +85,7 @@ use IntentReaction::{Ignore, PassOn};
 use MemberStatus::{Alive, Failed, Leaving, Left};
 
 #[test]
-fn a_node_that_says_so_leaves_and_one_that_does_not_fails() {
+fn leave_intent_distinguishes_leave_from_failure() {
     let mut talk = Talk::new();
     talk.alive("a").alive("b");
     assert_eq!(talk.leave("a", 5), PassOn);
@@ -102,7 +102,7 @@ fn a_node_that_says_so_leaves_and_one_that_does_not_fails() {
 }
 
 #[test]
-fn every_status_has_a_beginning_and_a_loss_a_reporter() {
+fn status_records_start_time_and_reporter() {
     let mut talk = Talk::new();
     let since = |talk: &Talk| talk.members.status_since("a");
     let status = |since, from| {
@@ -123,7 +123,7 @@ fn every_status_has_a_beginning_and_a_loss_a_reporter() {
 }
 
 #[test]
-fn a_node_that_told_gossip_leaves_without_an_intent() {
+fn gossip_leave_needs_no_intent() {
     let mut talk = Talk::new();
     talk.alive("a");
     talk.members.handle_gone(talk.now, "a", true, None);
@@ -131,7 +131,7 @@ fn a_node_that_told_gossip_leaves_without_an_intent() {
 }
 
 #[test]
-fn intents_are_passed_on_once() {
+fn intents_are_rebroadcast_once() {
     let mut talk = Talk::new();
     talk.alive("a");
     assert_eq!((talk.join("a", 3), talk.join("a", 3)), (PassOn, Ignore));
@@ -143,7 +143,7 @@ fn intents_are_passed_on_once() {
 }
 
 #[test]
-fn of_two_intents_at_the_same_time_the_one_to_join_wins() {
+fn join_wins_tie_with_leave() {
     let mut talk = Talk::new();
     talk.alive("a").alive("b");
     assert_eq!((talk.join("a", 5), talk.leave("a", 5)), (PassOn, Ignore));
@@ -153,7 +153,7 @@ fn of_two_intents_at_the_same_time_the_one_to_join_wins() {
         (Some(Alive), Some(Alive))
     );
     assert_eq!((talk.join("b", 5), talk.leave("b", 5)), (Ignore, Ignore));
-    // A node that lives refutes, and one that leaves doesn't pass on its own intent for ever.
+    // The local node refutes unless it is leaving, in which case it rebroadcasts its own intent only once.
     talk.join("me", 6);
     assert_eq!(talk.leave("me", 6), IntentReaction::Refute);
     talk.members.leaves = true;
@@ -183,7 +183,7 @@ fn a_failed_node_can_be_forced_to_leave() {
 }
 
 #[test]
-fn gone_members_are_reaped_after_a_day() {
+fn departed_members_are_reaped_after_a_day() {
     let mut talk = Talk::new();
     talk.alive("a").alive("b").silent("a");
     talk.leave("b", 5);
@@ -197,7 +197,7 @@ fn gone_members_are_reaped_after_a_day() {
 }
 
 #[test]
-fn many_gone_members_are_reaped_in_several_turns() {
+fn reaping_is_batched_across_iterations() {
     let mut talk = Talk::new();
     for number in 0..=2 * NEWS_PER_TURN {
         let name = format!("n{number}");
@@ -230,7 +230,7 @@ impl ReconnectTimeoutOverride for HourForA {
 }
 
 #[test]
-fn an_embedder_has_its_own_timeouts_for_single_members() {
+fn reap_timeout_can_be_overridden_per_member() {
     let mut talk = Talk::new();
     talk.config.reconnect_timeout_override = Some(Arc::new(HourForA));
     talk.alive("a").alive("b").silent("a").silent("b");
@@ -246,7 +246,7 @@ fn an_embedder_has_its_own_timeouts_for_single_members() {
 }
 
 #[test]
-fn a_pruned_node_is_reaped_at_once() {
+fn pruned_failed_node_is_reaped_immediately() {
     let mut talk = Talk::new();
     talk.alive("a").silent("a");
     talk.heard();
@@ -257,7 +257,7 @@ fn a_pruned_node_is_reaped_at_once() {
 }
 
 #[test]
-fn a_leaving_node_is_pruned_once_it_had_time_to_go() {
+fn leaving_node_is_pruned_after_grace_period() {
     let mut talk = Talk::new();
     talk.alive("a").alive("b");
     talk.leave("a", 5);
@@ -267,7 +267,7 @@ fn a_leaving_node_is_pruned_once_it_had_time_to_go() {
     talk.heard();
     talk.pass(Duration::from_secs(5));
     assert_eq!(talk.status("b"), Some(Leaving));
-    // Serf's agents refute it.
+    // A Serf agent refutes the prune.
     assert_eq!(talk.stay("b", 7), PassOn);
     talk.silent("a");
     talk.pass(Duration::from_secs(1));
@@ -275,31 +275,34 @@ fn a_leaving_node_is_pruned_once_it_had_time_to_go() {
 }
 
 #[test]
-fn a_node_that_is_pruned_while_it_runs_is_back_only_once_it_joins_again() {
+fn node_pruned_while_running_returns_only_by_rejoining() {
     let mut talk = Talk::new();
     talk.alive("a").alive("b");
     assert_eq!((talk.prune("a", 5), talk.prune("b", 5)), (PassOn, PassOn));
     assert_eq!(talk.heard(), ["join a", "join b", "reap a", "reap b"]);
-    // Serf's agents refute it, once, and repeat that in each push/pull.
+    // A Serf agent refutes the prune once, and repeats the refutation in every push/pull.
     assert_eq!((talk.stay("a", 6), talk.stay("a", 6)), (PassOn, Ignore));
     talk.pass(Duration::from_secs(60));
     assert_eq!(talk.stay("a", 6), Ignore);
-    assert!(!talk.members.remove_tombstone("a"), "it ran all the time");
+    assert!(
+        !talk.members.remove_tombstone("a"),
+        "the node has been running since the prune"
+    );
     assert_eq!(talk.stay("a", 7), PassOn);
     talk.alive("a");
     assert_eq!(talk.heard(), ["join a"]);
-    // The other one is switched off, and is no member that fails.
+    // Node `b` is shut down. As a non-member, it causes no failure event.
     talk.silent("b");
     assert_eq!(talk.heard(), Vec::<String>::new());
-    assert!(talk.members.remove_tombstone("b"), "it has started again");
-    // The same command comes once more, from somebody else.
+    assert!(talk.members.remove_tombstone("b"), "the node has restarted");
+    // A duplicate of the prune arrives from another node.
     assert_eq!(talk.alive("b").prune("b", 5), Ignore);
     assert_eq!(talk.status("b"), Some(Alive));
 }
 
-/// A node that was held up hears at once what others heard one after the other.
+/// After a stall, a node receives messages back to back that other nodes received far apart.
 #[test]
-fn a_pruned_node_that_joins_is_back_however_soon_that_is_heard() {
+fn join_intent_right_after_prune_readmits_node() {
     let mut talk = Talk::new();
     talk.alive("a").alive("b").alive("c").alive("d").alive("e");
     talk.prune("a", 5);
@@ -307,12 +310,13 @@ fn a_pruned_node_that_joins_is_back_however_soon_that_is_heard() {
     talk.leave("b", 5);
     talk.prune("b", 6);
     assert_eq!((talk.join("b", 7), talk.join("b", 7)), (PassOn, Ignore));
-    // The node and who removes it had not heard of each other. Those that hear of the join first keep the member.
+    // The join and the prune are concurrent. Nodes that receive the join first keep the member.
     talk.prune("c", 5);
     assert_eq!((talk.join("c", 5), talk.join("c", 5)), (PassOn, Ignore));
     talk.join("d", 5);
     assert_eq!(talk.prune("d", 5), Ignore);
-    // Others say for one of Serf's agents that it joins. It says itself what may be a refutation, and that is heard first.
+    // Another node sends the join intent on behalf of a Serf agent. The agent's own intent, which may be a refutation, arrives
+    // first.
     talk.prune("e", 5);
     assert_eq!((talk.stay("e", 7), talk.join("e", 4)), (PassOn, Ignore));
     assert_eq!((talk.join("e", 6), talk.join("e", 6)), (PassOn, Ignore));
@@ -324,7 +328,7 @@ fn a_pruned_node_that_joins_is_back_however_soon_that_is_heard() {
 }
 
 #[test]
-fn a_node_that_runs_is_told_that_it_was_pruned_and_does_not_refute_it() {
+fn local_node_reports_prune_without_refuting() {
     let mut talk = Talk::new();
     assert_eq!(talk.prune("me", 5), IntentReaction::Removed);
     assert_eq!(
@@ -334,7 +338,7 @@ fn a_node_that_runs_is_told_that_it_was_pruned_and_does_not_refute_it() {
 }
 
 #[test]
-fn a_pruned_node_that_joins_again_is_welcome() {
+fn join_intent_clears_tombstone() {
     let mut talk = Talk::new();
     for name in ["a", "b"] {
         talk.alive(name).silent(name);
@@ -348,7 +352,7 @@ fn a_pruned_node_that_joins_again_is_welcome() {
 }
 
 #[test]
-fn tombstones_go_after_a_day() {
+fn tombstones_expire_after_a_day() {
     let mut talk = Talk::new();
     talk.alive("a").silent("a");
     talk.prune("a", 5);
@@ -378,7 +382,7 @@ proptest! {
     /// Whatever gossip and other nodes report, the counts match the members, the local node is a member, and the events
     /// describe the member list completely.
     #[test]
-    fn counts_and_events_fit_the_members(
+    fn counts_and_events_match_member_list(
         steps in proptest::collection::vec((0u8..8, 0usize..4, 0u64..12), 0..80)
     ) {
         let mut talk = Talk::new();
@@ -418,7 +422,7 @@ proptest! {
 }
 
 #[test]
-fn a_node_that_lives_on_is_not_leaving_for_ever() {
+fn leaving_status_expires_if_node_stays_alive() {
     let mut talk = Talk::new();
     talk.alive("a").alive("b");
     assert_eq!(talk.leave("a", 5), PassOn);
@@ -426,7 +430,7 @@ fn a_node_that_lives_on_is_not_leaving_for_ever() {
     assert_eq!(talk.status("a"), Some(Leaving));
     talk.pass(LEAVE_MAX / 2);
     assert_eq!(talk.status("a"), Some(Alive));
-    // A member that goes in time has left.
+    // A member that goes silent within the limit has left.
     assert_eq!(talk.leave("b", 6), PassOn);
     talk.pass(LEAVE_MAX / 2);
     talk.silent("b").pass(LEAVE_MAX);
@@ -434,7 +438,7 @@ fn a_node_that_lives_on_is_not_leaving_for_ever() {
 }
 
 #[test]
-fn intents_about_unknown_nodes_are_bounded_and_expire_without_news() {
+fn buffered_intents_are_bounded_and_expire() {
     let mut talk = Talk::new();
     for number in 0..TRACES_MIN - 1 {
         assert_eq!(talk.join(&number.to_string(), 1), PassOn);

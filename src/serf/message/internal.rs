@@ -1,4 +1,4 @@
-//! Payloads of internal queries and their answers: keys and name conflicts.
+//! Payloads of internal queries and their responses: key operations and name conflicts.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -23,14 +23,14 @@ pub struct NodeKeyRequest<'a> {
     pub key: &'a [u8],
 }
 
-/// The answer to a key query.
+/// The response to a key query.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct NodeKeyResponse {
     /// The node's keys in base64, if they were requested.
     #[serde(serialize_with = "nil_if_empty", deserialize_with = "strings")]
     pub keys: Vec<String>,
-    /// An error or a remark.
+    /// An error or an informational message.
     #[serde(deserialize_with = "string")]
     pub message: String,
     /// The node's primary key in base64, if keys were requested.
@@ -76,14 +76,14 @@ fn strings<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D:
     Ok(texts.into_iter().map(Text::into_owned).collect())
 }
 
-/// An answer in a vote about a name conflict.
+/// A vote in a name conflict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConflictResponse {
-    /// Address of the member with this name; `None` if the node knows none.
+    /// Address of the member with the contested name; `None` if the voter knows no such member.
     pub addr: Option<SocketAddr>,
 }
 
-/// The part of the answer that counts.
+/// The fields of a vote that are needed for the tally.
 #[derive(Deserialize)]
 struct Voted {
     #[serde(rename = "Addr", with = "ip")]
@@ -115,7 +115,7 @@ impl ConflictResponse {
     /// The type byte.
     pub const TYPE: u8 = 6;
 
-    /// Appends the answer of a node that knows this member, or none, by the name.
+    /// Appends a vote for `member`, which is `None` if the voter does not know the name.
     pub fn encode(member: Option<&Member>, out: &mut Vec<u8>) {
         out.push(Self::TYPE);
         let known = member.map(|member| Known {

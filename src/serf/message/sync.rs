@@ -14,25 +14,25 @@ use crate::util::msgpack;
 use crate::util::msgpack::RawWriter;
 use crate::util::msgpack::frame::{Scanner, item_head, split_text};
 
-/// Most events of a state that are read; a node remembers as many.
+/// Maximum number of events read from a state, which equals the number of events that a node remembers.
 const EVENTS_MAX: usize = 32 * 1024;
-/// Most names in all lists of a state. A cluster of 100,000 nodes has 200,000 if half of them have left.
+/// Maximum number of names across all lists of a state. A cluster of 100,000 nodes lists 200,000 if half of the nodes have left.
 const NAMES_MAX: usize = 256 * 1024;
-/// Longest name, event or value that this version does not know, in bytes: twice what any node sends, so that one that is too
-/// large does not cost the others.
+/// Maximum size of a name, an event or an unknown value, in bytes. This is twice what any node sends, so that one oversized item
+/// does not invalidate the other items.
 const VALUE_BYTES_MAX: usize = 128 * 1024;
 
 /// MessagePack's nil.
 const NIL: u8 = 0xc0;
 
-/// The Lamport clocks of a node. They hold the times of its next messages.
+/// The Lamport clocks of a node. Each holds the time of the next message.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Times {
-    /// Of members.
+    /// The member clock.
     pub member: u64,
-    /// Of user events.
+    /// The user event clock.
     pub event: u64,
-    /// Of queries.
+    /// The query clock.
     pub query: u64,
 }
 
@@ -47,7 +47,7 @@ pub struct PushPullMessage<'a> {
     pub left_members: Vec<Cow<'a, str>>,
     /// Lamport clock of user events.
     pub event_ltime: u64,
-    /// Recent user events. Those with the same Lamport time follow each other.
+    /// Recent user events. Events with the same Lamport time are adjacent.
     pub events: Vec<UserEventMessage<'a>>,
     /// Lamport clock of queries.
     pub query_ltime: u64,
@@ -103,39 +103,39 @@ impl PushPullMessage<'_> {
     }
 }
 
-/// A part of another node's state.
+/// An item of a peer's state.
 #[derive(Debug, PartialEq, Eq)]
 pub enum StateItem<'a> {
     /// The status of a member.
     Status {
-        /// Its name.
+        /// The member's name.
         node: Cow<'a, str>,
         /// Lamport time of the status.
         ltime: u64,
-        /// Whether it has left.
+        /// Whether the member has left.
         left: bool,
     },
-    /// The node's Lamport clocks. They come before the events.
+    /// The peer's Lamport clocks, which precede the events.
     Times(Times),
-    /// A user event. They come in the order of their Lamport times.
+    /// A user event. Events are returned in Lamport order.
     Event(UserEventMessage<'a>),
 }
 
-/// The lists and maps of a state.
+/// The kind of container that the reader is in.
 #[derive(Debug, Clone, Copy)]
 enum Level {
     Fields,
     Left,
     Statuses,
     Slots,
-    /// The fields of the events with the same Lamport time.
+    /// The map that holds the events of one Lamport time.
     Slot,
     Events,
 }
 
-/// Reads another node's state, one small item for each call.
+/// A pull parser for a peer's state, which does a small, bounded amount of work per call.
 ///
-/// Names of members that have left must come before the statuses, as in the state of every node: fields are sorted.
+/// The list of left members must precede the statuses. Every agent satisfies this, because fields are sorted.
 #[derive(Debug)]
 pub struct StateReader {
     bytes: Vec<u8>,
@@ -143,20 +143,21 @@ pub struct StateReader {
     /// The open lists and maps, and the number of entries left in each.
     open: Vec<(Level, usize)>,
     times: Times,
-    /// Number of names in the lists that were begun.
+    /// Total number of names declared by the lists opened so far.
     names: usize,
     /// Hashes of the names of members that have left.
     left: HashSet<u64>,
-    /// Lamport time and position of each event; at the end sorted, latest first.
+    /// Lamport time and offset of each event. Sorted in descending order once parsing is complete.
     events: Vec<(u64, usize)>,
-    /// The Lamport time of the events that are being read, and the first of them.
+    /// The Lamport time of the current slot, and the index of its first event.
     slot: (u64, usize),
 }
 
 impl StateReader {
-    /// Begins to read a message, type byte included.
+    /// Starts reading a message, including its type byte.
     ///
-    /// # Errors [`DecodeError`].
+    /// # Errors
+    /// [`DecodeError`].
     pub fn new(bytes: Vec<u8>) -> Result<Self, DecodeError> {
         body(&bytes, PushPullMessage::TYPE)?;
         let mut at = 1;
@@ -178,7 +179,7 @@ impl StateReader {
         self.open.is_empty() && self.events.is_empty()
     }
 
-    /// Whether the node knows only itself. This is known before its name is read.
+    /// Whether the peer lists only itself. This is known before the name is read.
     pub const fn is_of_one(&self) -> bool {
         self.names == 1
     }
@@ -249,7 +250,7 @@ impl StateReader {
                 open.push((Level::Slot, entries(bytes, at)? / 2));
             }
             Level::Events => {
-                // Nothing, or a small map. Empty ones take a byte each, so they must not take memory.
+                // Expect nil or a small map. An empty entry takes only one byte of input, so it must not allocate.
                 let start = *at;
                 let count = entries(bytes, &mut start.clone())? / 2;
                 if count > 15 {
@@ -290,14 +291,14 @@ impl StateReader {
     }
 }
 
-/// Reads the start of a list, a map or nil, and moves behind it. Returns the number of values in it.
+/// Consumes the header of an array, a map or nil. Returns the number of values that follow.
 fn entries(bytes: &[u8], at: &mut usize) -> Result<usize, DecodeError> {
     let head = item_head(bytes.get(*at..).unwrap_or_default()).ok_or(DecodeError::State)?;
     *at += head.skip;
     Ok(head.items)
 }
 
-/// Reads a number, or nil as 0, and moves behind it.
+/// Consumes an unsigned integer, reading nil as 0.
 fn number(bytes: &[u8], at: &mut usize) -> Result<u64, DecodeError> {
     let value = bytes.get(*at..).unwrap_or_default();
     let (number, rest) = match value.split_first() {
@@ -312,7 +313,7 @@ fn number(bytes: &[u8], at: &mut usize) -> Result<u64, DecodeError> {
     Ok(number)
 }
 
-/// Reads a text, and moves behind it.
+/// Consumes a string.
 fn text<'a>(bytes: &'a [u8], at: &mut usize) -> Result<&'a [u8], DecodeError> {
     let value = bytes.get(*at..).unwrap_or_default();
     let (text, rest) = split_text(value).ok_or(DecodeError::State)?;
@@ -320,14 +321,14 @@ fn text<'a>(bytes: &'a [u8], at: &mut usize) -> Result<&'a [u8], DecodeError> {
     Ok(text)
 }
 
-/// Decodes the value at a position, and moves behind it.
+/// Consumes and decodes a value.
 fn value<'a, T: Deserialize<'a>>(bytes: &'a [u8], at: &mut usize) -> Result<T, DecodeError> {
     let start = *at;
     skip(bytes, at)?;
     Ok(msgpack::decode(bytes.get(start..*at).unwrap_or_default())?)
 }
 
-/// Moves behind a value, without decoding it.
+/// Skips a value without decoding it.
 fn skip(bytes: &[u8], at: &mut usize) -> Result<(), DecodeError> {
     let rest = bytes.get(*at..).unwrap_or_default();
     let Ok(Some(length)) = Scanner::new(VALUE_BYTES_MAX).scan(rest) else {
@@ -343,7 +344,7 @@ mod tests {
 
     use super::*;
 
-    /// All items of a state, in words.
+    /// Formats all items of a state.
     fn read(bytes: &[u8]) -> Result<Vec<String>, DecodeError> {
         let mut reader = StateReader::new(bytes.to_vec())?;
         let mut items = Vec::new();
@@ -385,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn members_come_with_their_leaves_and_events_in_order() {
+    fn reader_yields_statuses_clocks_and_sorted_events() {
         let expected = ["a 3 false", "b 4 true", "9 8 7", "5 y", "5 z", "7 x"];
         assert_eq!(read(&state()).unwrap(), expected);
     }
@@ -399,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn much_of_nothing_takes_no_room() {
+    fn empty_events_do_not_allocate() {
         let mut bytes = b"\x02\x81\xa6Events\x91\x81\xa6Events\xdd\x00\x20\x00\x00".to_vec();
         bytes.extend(std::iter::repeat_n(0x80, 1 << 21));
         let mut reader = StateReader::new(bytes).unwrap();
@@ -412,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn too_many_names_are_refused_before_they_take_room() {
+    fn too_many_names_are_rejected_before_allocating() {
         for list in [&b"\xabLeftMembers\xdd"[..], b"\xacStatusLTimes\xdf"] {
             let count = NAMES_MAX as u32 + 1;
             let mut bytes = [b"\x02\x81", list, &count.to_be_bytes()].concat();
@@ -440,7 +441,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_break_it(bytes in proptest::collection::vec(any::<u8>(), 0..300), in_events: bool) {
+        fn state_reader_survives_arbitrary_input(bytes in proptest::collection::vec(any::<u8>(), 0..300), in_events: bool) {
             let mut state = if in_events {
                 b"\x02\x82\xa6Events\x91\x82\xa6Events\x92".to_vec()
             } else {

@@ -12,7 +12,7 @@ fn written(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
 }
 
 #[test]
-fn user_events_are_written_and_read() {
+fn user_event_message_round_trips() {
     let event = UserEventMessage {
         coalesce: false,
         ltime: 1,
@@ -29,7 +29,7 @@ fn user_events_are_written_and_read() {
 }
 
 #[test]
-fn intents_are_written_and_read() {
+fn intent_messages_round_trip() {
     let (ltime, node, prune) = (200, "a", true);
     for (joins, encoded) in [
         (false, &b"\x01\x82\xa5LTime\xcc\xc8\xa4Node\xa1a"[..]),
@@ -61,13 +61,13 @@ fn intents_are_written_and_read() {
 }
 
 #[test]
-fn negative_timeouts_are_none() {
+fn negative_query_timeout_becomes_zero() {
     let bytes = b"\x04\x82\xa4Addr\xa4\x7f\0\0\x01\xa7Timeout\xff";
     assert_eq!(QueryMessage::decode(bytes).expect("reads").timeout, 0);
 }
 
 #[test]
-fn relayed_messages_come_with_their_destination() {
+fn relay_message_round_trips() {
     for to in ["127.0.0.1:7946", "[::1]:7946"] {
         let to: SocketAddr = to.parse().expect("an address");
         let relay = RelayMessage {
@@ -87,7 +87,7 @@ fn relayed_messages_come_with_their_destination() {
 }
 
 #[test]
-fn key_messages_are_written_and_read() {
+fn key_messages_round_trip() {
     let key = [255; 16];
     let bytes = written(|out| NodeKeyRequest { key: &key }.encode(out));
     assert_eq!(NodeKeyRequest::decode(&bytes).expect("reads").key, key);
@@ -103,7 +103,7 @@ fn key_messages_are_written_and_read() {
 }
 
 #[test]
-fn conflict_answers_say_where_a_node_is() {
+fn conflict_response_carries_member_address() {
     let member = Member::alive("a", IpAddr::V4(Ipv4Addr::LOCALHOST), 7946);
     let bytes = written(|out| ConflictResponse::encode(Some(&member), out));
     let addr = Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 7946)));
@@ -114,7 +114,7 @@ fn conflict_answers_say_where_a_node_is() {
 }
 
 #[test]
-fn a_type_byte_tells_what_follows() {
+fn type_byte_selects_message() {
     let leave = LeaveMessage::default();
     assert_eq!(
         Message::decode(b"\x00\x80").expect("reads"),

@@ -1,8 +1,7 @@
-//! Query filters, which select the nodes that answer.
+//! Query filters, which select the nodes that respond.
 //!
-//! Filters come from the network, and without encryption from any machine, so all filters of a query share a [`Budget`].
-//! This node does not answer a query that exceeds it or has an invalid filter. It still rebroadcasts the query, because
-//! other nodes may accept it.
+//! Filters are untrusted input, so all filters of a query share one [`Budget`]. This node does not respond to a query that
+//! exceeds the budget or has an invalid filter. The query is still rebroadcast, because other nodes may accept it.
 
 use std::collections::HashSet;
 
@@ -14,18 +13,18 @@ use crate::util::expression::{Anchors, Budget, Expression, ExpressionError, Matc
 use crate::util::lossless;
 
 /// Cost of checking a member, and of each of its tags.
-const STEPS_PER_LOOK: usize = 2;
+const STEPS_PER_CHECK: usize = 2;
 
 /// Evaluates query filters, and counts their cost and failures.
 #[derive(Debug, Default)]
 pub(crate) struct QueryFilters {
-    /// Queries that were not answered because of their filters.
+    /// Number of queries that were ignored because their filters were invalid or over budget.
     pub(crate) refused: u64,
-    /// Work done for them, in steps.
+    /// Total cost of evaluating filters, in steps.
     pub(crate) steps: u64,
 }
 
-/// Why a filter rejects all nodes.
+/// Why a filter could not be evaluated.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FilterError {
     #[error("failed to decode query filter: {0}")]
@@ -38,8 +37,8 @@ pub(crate) enum FilterError {
 }
 
 impl QueryFilters {
-    /// Whether a node passes all filters of a query that it has received.
-    pub(crate) fn let_through(&mut self, filters: &[&[u8]], node: &Member) -> bool {
+    /// Whether a node matches all filters of a received query.
+    pub(crate) fn matches_all_filters(&mut self, filters: &[&[u8]], node: &Member) -> bool {
         let count = self.count(filters, std::iter::once(node));
         count.map_or_else(
             |error| {
@@ -64,7 +63,7 @@ impl QueryFilters {
     }
 }
 
-/// Evaluates one filter after the other, each for all nodes, and stops when no node is left.
+/// Applies each filter in turn to the remaining nodes, and stops early when no node is left.
 fn count(
     filters: &[&[u8]],
     mut through: Vec<&Member>,
@@ -75,10 +74,10 @@ fn count(
         if through.is_empty() {
             break;
         }
-        budget.charge_steps(STEPS_PER_LOOK * through.len() + filter.len())?;
+        budget.charge_steps(STEPS_PER_CHECK * through.len() + filter.len())?;
         match Filter::decode(filter)? {
             Filter::Nodes(names) => match through[..] {
-                // Usually this node is the only one.
+                // Fast path for the common case of checking only the local node.
                 [node] if !names.contains(&&*lossless::to_bytes(&node.name)) => through.clear(),
                 [_] => {}
                 _ => {
@@ -89,7 +88,7 @@ fn count(
             Filter::Tag(TagFilter { tag, expression }) => {
                 let expression = Expression::compile(&expression, Anchors::None, budget)?;
                 let mut matches = |tags: &Tags| {
-                    budget.charge_steps(STEPS_PER_LOOK * tags.len())?;
+                    budget.charge_steps(STEPS_PER_CHECK * tags.len())?;
                     let value = tags.get(&tag).unwrap_or_default();
                     matcher.matches(&expression, value, budget)
                 };

@@ -1,16 +1,15 @@
-//! Received queries that can still be answered, in bounded memory that no sender can fill alone.
+//! Received queries that are still open for a response, in a bounded table with per-sender quotas.
 //!
-//! An entry also caches the outcome that this node has reported, so that a lost outcome can be sent again without running
-//! the handler again. Evicting an entry loses that cache, but not the duplicate detection, which `History` owns.
+//! An entry also caches the outcome that this node has reported, so that a lost outcome can be resent without running the
+//! handler again. Eviction loses that cache, but not the duplicate detection, which `History` owns.
 //!
-//! A query is kept until its deadline, but never longer than [`LIFETIME`]. When there is no room, the
-//! oldest query is dropped: of the same source node if that has used up its share, otherwise of the same sender address
-//! if that has used up its share, otherwise of all. Both shares are needed: forged queries can name any source, and a
-//! member's address also sends the queries that it forwards. Serf's internal queries, which rotate keys, have room of
-//! their own.
+//! A query is kept until its deadline, but at most for [`LIFETIME`]. Eviction removes the oldest query of the first group that
+//! has reached its limit: the same source node, the same sender address, or the whole table. Both quotas are needed, because a
+//! spoofed query can name any source, and a member's address also sends the queries that the member forwards. Internal queries,
+//! which include key rotation, have separate capacity.
 //!
-//! Invariant: each query in `entries` has a timer and one place in `order` for each of its groups, and `counts` holds the
-//! number of places per group. A query of this node is also removed when it is done.
+//! Invariant: each query in `entries` has a timer and one entry in `order` per group, and `counts` holds the size of each group.
+//! A local query is also removed when it completes.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher, RandomState};
@@ -23,21 +22,21 @@ use crate::serf::context::Timer;
 use crate::serf::message::{QueryMessage, Reporting};
 use crate::util::timer_wheel::{TimerKey, TimerWheel};
 
-/// Most internal queries.
+/// Maximum number of internal queries.
 const INTERNAL_MAX: usize = 1024;
 /// Longest time that a query is kept.
 pub(crate) const LIFETIME: Duration = Duration::from_secs(60 * 60);
-/// The queries of one source node can use 1/4 of the room.
+/// One source node can use a quarter of the capacity.
 const SOURCE_SHARE: usize = 4;
-/// The queries from one sender address can use 1/2 of the room.
+/// One sender address can use half of the capacity.
 const FROM_SHARE: usize = 2;
 
-/// Where to send the answers to a query.
+/// Where to send the responses to a query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ReplyTo {
     pub(crate) addr: SocketAddr,
     pub(crate) name: String,
-    /// Number of other nodes that relay each answer.
+    /// Number of other nodes that relay each response.
     pub(crate) relay_factor: u8,
 }
 
@@ -60,7 +59,7 @@ pub(crate) struct IncomingQuery {
 }
 
 impl IncomingQuery {
-    /// Marks the query as answered, if it was not and has not expired.
+    /// Marks the query as answered, unless it is already answered or has expired.
     pub(crate) fn answer(&mut self, now: Instant) -> Result<(), ClusterError> {
         if self.answered {
             return Err(ClusterError::AlreadyResponded);
@@ -73,13 +72,13 @@ impl IncomingQuery {
     }
 }
 
-/// Identifies queries that share room: all, those of one source node, or those from one address.
+/// A set of queries that share a limit: all queries, the queries of one source node, or the queries from one address.
 type Group = u64;
 
 /// Received queries that can be answered.
 #[derive(Debug, Default)]
 pub(crate) struct IncomingQueries {
-    /// Most queries of clients.
+    /// Maximum number of client queries.
     count_max: usize,
     entries: HashMap<QueryId, IncomingQuery>,
     /// The queries of each group, oldest first.
@@ -111,7 +110,7 @@ impl IncomingQueries {
         self.entries.get_mut(&id)
     }
 
-    /// Adds a query, which is kept until its deadline or until room is needed.
+    /// Adds a query, which is kept until its deadline or until it is evicted.
     pub(crate) fn insert(
         &mut self,
         query: &QueryMessage<'_>,
@@ -123,9 +122,9 @@ impl IncomingQueries {
         self.remove(id, timers);
         let internal = query.name.starts_with(INTERNAL_PREFIX);
         let groups = [
-            // It can be forged.
+            // The source node, which can be spoofed.
             self.hasher.hash_one((0, internal, &query.source_node)),
-            // The node that asks, or one that forwarded the query.
+            // The sender address: the querying node, or a node that forwarded the query.
             self.hasher.hash_one((1, internal, from)),
             u64::from(internal),
         ];
@@ -170,13 +169,13 @@ impl IncomingQueries {
             }
         }
         if self.entries.is_empty() {
-            // Releases the memory of a flood.
+            // Release the capacity left over from a flood.
             self.entries = HashMap::new();
             self.counts = HashMap::new();
         }
     }
 
-    /// Drops queries until there is room for one more in these groups.
+    /// Evicts the oldest query of the first group that has reached its limit.
     fn make_room(&mut self, internal: bool, groups: [Group; 3], timers: &mut TimerWheel<Timer>) {
         let limit = if internal {
             INTERNAL_MAX
@@ -233,7 +232,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn room_is_bounded_and_all_of_it_comes_back(
+        fn incoming_table_is_bounded_and_drains_completely(
             steps in proptest::collection::vec((0u32..60, 0u8..6, 0u8..4, any::<bool>(), any::<bool>()), 1..300),
         ) {
             let now = Instant::now();

@@ -1,7 +1,6 @@
-//! Queries of this node: which nodes have answered, and when each query is done.
+//! Outgoing queries: deduplicates responses and decides when a query is complete.
 //!
-//! It remembers which nodes have answered, so that each node counts once. Non-members share limited memory, because
-//! any machine can invent them.
+//! Each node is counted once per query. Responses from non-members share a global limit, because their names can be spoofed.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -11,16 +10,16 @@ use log::debug;
 use crate::gossip::codec::extension::RecordType;
 use crate::gossip::codec::packet::PACKET_BYTES_MAX;
 use crate::model::{ClusterError, MemoryBudget, QueryId};
-use crate::serf::context::Asker;
+use crate::serf::context::QueryOrigin;
 use crate::serf::message::{FLAG_ACK, QueryResponseMessage};
 use crate::util::timer_wheel::TimerKey;
 
-/// Most queries of clients that can be in progress at once.
+/// Maximum number of concurrent client queries.
 const ASKED_MAX: usize = 64 * 1024;
-/// Most nodes heard per query in a small cluster. In a larger one it is four times the number of members.
-const HEARD_MIN: usize = 1024;
-/// Most answers of nodes that are no members, for all queries together.
-const STRANGERS_MAX: usize = 8 * 1024;
+/// Maximum number of responders per query in a small cluster. A larger cluster allows four times the number of members.
+const RESPONDERS_MIN: usize = 1024;
+/// Maximum number of replies from non-members, across all queries.
+const NON_MEMBER_REPLIES_MAX: usize = 8 * 1024;
 
 /// The kinds of replies, as bits of the set that a node has sent.
 const ANSWER: u8 = 1;
@@ -37,30 +36,30 @@ fn said(answer: &QueryResponseMessage<'_>) -> u8 {
     }
 }
 
-/// A query of this node.
+/// An outgoing query.
 #[derive(Debug)]
 pub(crate) struct OutgoingQuery {
-    pub(crate) asker: Asker,
-    /// The timer of its deadline.
+    pub(crate) asker: QueryOrigin,
+    /// The deadline timer.
     pub(crate) timer: TimerKey,
-    /// What each node has said, by the hash of its name, as any machine can invent long names.
+    /// The kinds of replies received from each node. Keyed by name hash, because spoofed names can be long.
     heard: HashMap<u64, u8>,
     answers: usize,
     acks: usize,
-    /// Number of answers of nodes that are no members.
+    /// Number of replies from non-members.
     strangers: usize,
-    /// The query is done early once this many nodes have answered, and acknowledged it if requested.
+    /// The query completes early once this many nodes have responded, and acked if acks were requested.
     enough: Option<usize>,
     wants_acks: bool,
 }
 
-/// Queries of this node that are not done.
+/// The outgoing queries in progress.
 #[derive(Debug, Default)]
 pub(crate) struct OutgoingQueries {
     entries: HashMap<QueryId, OutgoingQuery>,
     strangers: usize,
     hasher: RandomState,
-    /// Answers ignored because they are repeated, too large, too many, invalid for the asker, or to no known query.
+    /// Number of replies that were ignored as unrequested, oversized, over a limit, or from an ineligible sender.
     pub(crate) ignored: u64,
 }
 
@@ -83,7 +82,7 @@ impl OutgoingQueries {
         &mut self,
         id: QueryId,
         timer: TimerKey,
-        asker: Asker,
+        asker: QueryOrigin,
         enough: Option<usize>,
         wants_acks: bool,
     ) {
@@ -100,12 +99,12 @@ impl OutgoingQueries {
         self.entries.insert(id, query);
     }
 
-    pub(crate) fn asker(&self, id: QueryId) -> Option<Asker> {
+    pub(crate) fn asker(&self, id: QueryId) -> Option<QueryOrigin> {
         self.entries.get(&id).map(|query| query.asker)
     }
 
-    /// Handles an answer or acknowledgement of a node, which may be one of the `members`. It counts only if the node
-    /// `has_say`, and once. Returns whether the query is done then; `None` if it does not count.
+    /// Counts a reply, unless it is a duplicate or `has_say` is false. `members` is the cluster size. Returns whether the query
+    /// is now complete, or `None` if the reply is ignored.
     pub(crate) fn handle_response(
         &mut self,
         answer: &QueryResponseMessage<'_>,
@@ -123,8 +122,8 @@ impl OutgoingQueries {
         if !has_say
             || (said == ACK && !query.wants_acks)
             || answer.payload.len() > PACKET_BYTES_MAX
-            || (before == 0 && query.heard.len() >= HEARD_MIN.max(4 * members))
-            || (!is_member && self.strangers >= STRANGERS_MAX)
+            || (before == 0 && query.heard.len() >= RESPONDERS_MIN.max(4 * members))
+            || (!is_member && self.strangers >= NON_MEMBER_REPLIES_MAX)
         {
             self.ignored += 1;
             debug!(
@@ -143,7 +142,7 @@ impl OutgoingQueries {
         Some(query.enough.is_some_and(is_enough))
     }
 
-    /// Whether a node has answered a query that is done.
+    /// Whether a node responded to a completed query.
     pub(crate) fn has_answered(&self, query: &OutgoingQuery, name: &str) -> bool {
         let said = query.heard.get(&self.hasher.hash_one(name));
         said.is_some_and(|said| said & ANSWER != 0)

@@ -1,7 +1,8 @@
-//! Received queries that wait for this node: their filters, and its answers, may take long.
+//! A fair queue for received queries, whose filters and responses can be expensive.
 //!
-//! A packet can contain hundreds of queries. They are passed on to other nodes at once, and this node looks at them one by one within
-//! its [share](crate::util::work) of the turn. Senders take turns, and when there is no room, the one with most queries loses its last.
+//! A packet can contain hundreds of queries. They are rebroadcast immediately, but processed locally for only one [time
+//! slice](crate::util::work) per event loop iteration. Senders are served round-robin, and on overflow the sender with the
+//! longest queue loses its newest query.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -9,44 +10,45 @@ use std::time::Instant;
 
 use zeroize::Zeroizing;
 
-use crate::util::work::Share;
+use crate::util::work::TimeSlice;
 
-/// Most bytes of queries that wait.
+/// Maximum size of the queued queries, in bytes.
 const BYTES_MAX: usize = 256 * 1024;
 
-/// An encoded query. There may be a key in it.
+/// An encoded query, which may contain an encryption key.
 type Message = Zeroizing<Vec<u8>>;
 
-/// Queries that wait, by their senders.
+/// Deferred queries, grouped by sender.
 #[derive(Debug, Default)]
 pub(in crate::serf) struct WaitingQueries {
-    /// The sender that is next comes first.
+    /// Per-sender queues in round-robin order.
     senders: VecDeque<(IpAddr, VecDeque<(Message, Instant)>)>,
     bytes: usize,
-    /// What is left of this turn; `None` once the share is over.
-    share: Option<Share>,
+    /// The current time slice; `None` once it is used up.
+    share: Option<TimeSlice>,
 }
 
 impl WaitingQueries {
-    /// Begins a turn, or handles other input. Queries that wait already have to wait for the next turn.
-    pub(in crate::serf) fn begin(&mut self, share: Share, is_turn: bool) {
+    /// Starts a new time slice for an event loop iteration (`is_turn`) or for other input. If queries are already deferred, only
+    /// a new iteration grants a slice.
+    pub(in crate::serf) fn begin(&mut self, share: TimeSlice, is_turn: bool) {
         if is_turn || self.senders.is_empty() {
             self.share = Some(share);
         }
     }
 
-    /// Whether a query may be handled now. Its time counts from here on.
+    /// Whether a query may be processed now. Starts the clock of the time slice.
     pub(in crate::serf) fn is_open(&mut self) -> bool {
-        self.share = self.share.map(Share::begun);
+        self.share = self.share.map(TimeSlice::begun);
         self.share.is_some()
     }
 
-    /// Notes that a query was handled.
+    /// Records that a query was processed, and ends the time slice if it is used up.
     pub(in crate::serf) fn note_handled(&mut self) {
-        self.share.take_if(Share::is_over);
+        self.share.take_if(TimeSlice::is_over);
     }
 
-    /// Whether there is a query for the next turn.
+    /// Whether any queries are deferred.
     pub(in crate::serf) fn has_more(&self) -> bool {
         !self.senders.is_empty()
     }
@@ -82,7 +84,7 @@ impl WaitingQueries {
         let (message, deadline) = queue.pop_front()?;
         self.bytes -= message.len();
         if queue.is_empty() {
-            // Releases the memory of a flood.
+            // Release the capacity left over from a flood.
             self.senders.shrink_to(16);
         } else {
             self.senders.push_back((from, queue));
@@ -103,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn senders_take_turns_and_the_greediest_loses() {
+    fn senders_are_served_fairly_and_longest_queue_drops() {
         let (mut waiting, now) = (WaitingQueries::default(), Instant::now());
         for at in 0..200_u8 {
             waiting.push(host(1), &[at; 2000], now);
@@ -120,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_has_its_turn_in_the_next() {
+    fn deferred_query_waits_for_next_iteration() {
         let (mut waiting, now) = (WaitingQueries::default(), Instant::now());
         let share = Clock::Simulated.share(Duration::from_micros(4));
         waiting.begin(share, false);
@@ -129,7 +131,7 @@ mod tests {
         waiting.note_handled();
         assert!(!waiting.is_open());
         waiting.push(host(1), b"a", now);
-        // Another packet comes in the same turn.
+        // A second packet arrives in the same iteration.
         waiting.begin(share, false);
         assert!(waiting.pop(now).is_none() && waiting.has_more());
         waiting.begin(share, true);

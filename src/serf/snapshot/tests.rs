@@ -6,7 +6,7 @@ use super::*;
 use crate::model::Member;
 
 /// Written by Serf: three nodes, of which one left and one was killed.
-const OF_THE_REFERENCE: &[u8] = b"\
+const SERF_SNAPSHOT: &[u8] = b"\
 alive: a 127.0.0.1:26001\n\
 alive: c c 127.0.0.1:26003\n\
 alive: b 127.0.0.1:26002\n\
@@ -95,7 +95,7 @@ impl Node {
         self.write();
     }
 
-    /// Passes the last times of members, events and queries, and what the clock of events has passed.
+    /// Records the last member, event and query times, and the time that the event clock has passed.
     fn pass_clocks(&mut self, [member, event, query, event_passed]: [u64; 4]) {
         let clocks = Clocks {
             member,
@@ -116,7 +116,7 @@ impl Node {
 use MemberEventKind::{Failed, Join, Leave, Reap};
 
 #[test]
-fn the_last_run_tells_how_it_ended() {
+fn markers_reveal_how_last_run_ended() {
     let mut node = Node::new(b"", AfterLeave::StayAway);
     let then = |node: &Node| replay(&node.file, AfterLeave::StayAway).last_run();
     assert_eq!(then(&node), LastRun::Unknown);
@@ -134,8 +134,8 @@ fn the_last_run_tells_how_it_ended() {
 }
 
 #[test]
-fn a_file_of_the_reference_is_understood() {
-    let snapshot = replay(OF_THE_REFERENCE, AfterLeave::StayAway);
+fn snapshot_written_by_serf_is_recovered() {
+    let snapshot = replay(SERF_SNAPSHOT, AfterLeave::StayAway);
     let expected = Recovered {
         alive: alive(&[("a", 26001)]),
         clocks: Clocks {
@@ -183,7 +183,7 @@ fn a_leave_voids_what_came_before() {
 }
 
 #[test]
-fn those_left_behind_are_counted_until_another_is_found() {
+fn left_behind_count_persists_until_rejoin() {
     let mut text = b"alive: me 127.0.0.1:1\nalive: a 127.0.0.1:2\nalive: b 127.0.0.1:3\n".to_vec();
     let mut then = |line: &str| {
         text.extend_from_slice(line.as_bytes());
@@ -223,7 +223,7 @@ fn lost_data_that_became_zeros_is_ignored() {
 }
 
 #[test]
-fn nonsense_is_ignored() {
+fn malformed_snapshot_lines_are_ignored() {
     for nonsense in [
         "alive: b",
         "alive: b 127.0.0.1",
@@ -283,7 +283,7 @@ fn long_flush_interval_defers_writes_but_not_the_shutdown() {
 
 /// Times that other nodes' clocks have passed must not make late events look old.
 #[test]
-fn clocks_that_have_passed_more_than_was_heard_do_not_go_back() {
+fn witnessed_clock_is_persisted_separately() {
     let mut node = Node::new(b"", AfterLeave::StayAway);
     node.pass_clocks([0, 5, 0, 0]);
     node.pass_clocks([0, 0, 0, 8]);
@@ -292,7 +292,7 @@ fn clocks_that_have_passed_more_than_was_heard_do_not_go_back() {
     for _ in 0..2 {
         let clocks = recovered(&node.file).clocks;
         assert_eq!((clocks.event, clocks.event_passed), (5, 8));
-        // Also after a compaction.
+        // The clocks also survive a compaction.
         (node.snapshot.broken, node.snapshot.due) = (true, true);
         node.write();
     }
@@ -303,7 +303,7 @@ fn clocks_that_have_passed_more_than_was_heard_do_not_go_back() {
 }
 
 #[test]
-fn nothing_new_is_not_written() {
+fn unchanged_state_causes_no_write() {
     let mut node = Node::new(b"", AfterLeave::StayAway);
     node.hear(&member_event(Join, "a", 1));
     node.pass_clocks([0, 5, 0, 0]);
@@ -316,7 +316,7 @@ fn nothing_new_is_not_written() {
 }
 
 #[test]
-fn a_member_that_moves_is_found_where_it_is() {
+fn snapshot_records_latest_member_address() {
     let mut node = Node::new(b"", AfterLeave::StayAway);
     node.hear(&member_event(Join, "a", 1));
     node.hear(&member_event(Failed, "a", 1));
@@ -349,7 +349,7 @@ fn failed_nodes_are_remembered_until_reaped() {
 }
 
 #[test]
-fn a_leave_is_written_at_once_and_nothing_after_it_counts() {
+fn leave_is_flushed_and_ends_recording() {
     let mut node = Node::new(b"", AfterLeave::StayAway);
     node.hear(&member_event(Join, "a", 1));
     node.pass_clocks([0, 3, 0, 0]);
@@ -400,7 +400,7 @@ fn a_failed_write_is_repaired_later() {
     node.hear(&member_event(Join, "a", 1));
     node.now += FLUSH_INTERVAL;
     node.snapshot.handle_timeout(node.now);
-    // Half of it was written, and a replacement fails as well.
+    // The append is torn, and the following rewrite fails too.
     node.file.extend(b"alive: a 127");
     for replaces in [false, true] {
         let command = node.snapshot.poll_command();
@@ -477,7 +477,7 @@ fn changes_during_a_hanging_write_are_bounded() {
 }
 
 #[test]
-fn a_flush_is_tried_again_when_what_was_under_way_fails() {
+fn flush_is_retried_after_write_error() {
     let mut node = Node::new(b"alive: a 127", AfterLeave::StayAway);
     assert_eq!(node.replaces, 1);
     node.snapshot.handle_write_error(node.now);
@@ -506,7 +506,7 @@ fn names_with_line_breaks_forge_no_lines() {
 proptest! {
     /// A damaged file never causes a panic, and the file written after it is valid.
     #[test]
-    fn any_bytes_are_survived(
+    fn snapshot_recovers_from_arbitrary_bytes(
         bytes in proptest::collection::vec(
             prop_oneof![Just(b'\n'), Just(0), Just(b' '), Just(b':'), any::<u8>()], 0..300
         ),

@@ -1,4 +1,4 @@
-//! Tests of answers to queries, and of the names stored for them.
+//! Tests of query responses, and of the responder names that are stored.
 
 use super::*;
 use crate::gossip::codec::stream::encode_user;
@@ -13,7 +13,7 @@ fn ask(scene: &mut Scene, request_ack: bool) -> QueryId {
 }
 
 #[test]
-fn an_acknowledgement_that_nobody_asked_for_is_not_kept() {
+fn unrequested_query_ack_is_ignored() {
     for request_ack in [false, true] {
         let mut scene = Scene::new();
         scene.meet("n2", 2);
@@ -27,7 +27,7 @@ fn an_acknowledgement_that_nobody_asked_for_is_not_kept() {
 }
 
 #[test]
-fn invented_names_that_answer_are_bounded_and_forgotten() {
+fn spoofed_responders_are_bounded_and_released() {
     let mut scene = Scene::new();
     scene.meet("n2", 2);
     let queries: Vec<QueryId> = (0..9).map(|_| ask(&mut scene, false)).collect();
@@ -38,10 +38,10 @@ fn invented_names_that_answer_are_bounded_and_forgotten() {
         }
         scene.outputs().len()
     });
-    // Each query has a limit, and all together.
+    // There is a limit per query, and a limit across all queries.
     let heard: Vec<usize> = heard.collect();
     assert_eq!(heard, [&[1024; 8][..], &[0]].concat());
-    // Answers of members are still counted.
+    // Responses from members are still accepted.
     scene.hear(answer("n2", queries[8], b"x", 0));
     assert_eq!(scene.outputs().len(), 1);
     scene.wait(Duration::from_secs(2));
@@ -50,7 +50,7 @@ fn invented_names_that_answer_are_bounded_and_forgotten() {
 }
 
 #[test]
-fn an_answer_that_no_packet_can_hold_and_a_name_that_no_node_has_are_dropped() {
+fn oversized_response_or_name_is_dropped() {
     let mut scene = Scene::new();
     scene.meet("n2", 2);
     let query = ask(&mut scene, false);

@@ -19,7 +19,7 @@ fn vote(last: u8) -> Vec<u8> {
     payload
 }
 
-/// Lets ten seconds pass, in which the other node with this node's name answers its pings.
+/// Advances the clock by ten seconds while the rival acks its pings.
 fn answer_as_rival(scene: &mut Scene) {
     for _ in 0..100 {
         scene.wait(Duration::from_millis(100));
@@ -40,7 +40,7 @@ fn evicted(scene: &mut Scene) -> bool {
 }
 
 #[test]
-fn the_minority_in_a_name_conflict_is_told_to_go() {
+fn name_conflict_evicts_minority() {
     for (known_as, goes) in [(1, false), (66, true)] {
         let mut scene = Scene::new();
         for last in [2, 3] {
@@ -61,13 +61,13 @@ fn the_minority_in_a_name_conflict_is_told_to_go() {
 }
 
 #[test]
-fn nobody_goes_for_a_winner_that_does_not_answer() {
+fn unresponsive_winner_causes_no_eviction() {
     let mut scene = Scene::new();
     scene.meet("n2", 2);
     scene.verify("n2");
     let first = contested(&mut scene).expect("the cluster is asked");
     scene.handle_from(addr(2), answer("n2", first, &vote(66), 0));
-    // The winner's answers may have been lost, so another vote follows.
+    // The winner's acks may have been lost, so another vote follows.
     let second = (0..100).find_map(|_| {
         scene.wait(Duration::from_millis(100));
         asked(&mut scene).into_iter().find(|query| *query != first)
@@ -95,9 +95,9 @@ fn the_winner_is_at_the_address_with_most_votes() {
     }
 }
 
-/// It listens on all addresses of its machine, and has advertised another one before.
+/// The node is bound to a wildcard address, and previously advertised another of the host's addresses.
 #[test]
-fn a_node_is_no_rival_of_its_own() {
+fn own_former_address_is_not_a_rival() {
     let mut scene = Scene::new();
     scene.meet("n2", 2);
     scene.verify("n2");
@@ -134,7 +134,7 @@ fn a_node_has_found_its_cluster_once_its_name_is_undisputed() {
             config.snapshot = Some(Snapshot::new(Instant::now(), file, AfterLeave::StayAway));
         });
         assert!(!scene.serf.has_found_cluster());
-        // It hears of the other node with its name before it has company.
+        // The conflict is detected before any voter is known.
         assert_eq!(contested(&mut scene), None);
         for last in [2, 3] {
             scene.meet(&format!("n{last}"), last);
@@ -155,7 +155,7 @@ fn a_node_has_found_its_cluster_once_its_name_is_undisputed() {
 }
 
 #[test]
-fn a_node_that_looks_for_nobody_has_found_its_cluster() {
+fn node_without_seeds_has_found_its_cluster() {
     let mut scene = Scene::new();
     assert!(scene.serf.has_found_cluster());
     scene.meet("n2", 2);
@@ -164,7 +164,7 @@ fn a_node_that_looks_for_nobody_has_found_its_cluster() {
 }
 
 #[test]
-fn a_few_of_many_evict_nobody() {
+fn minority_of_voters_causes_no_eviction() {
     let mut scene = Scene::new();
     for last in 2..=6 {
         scene.meet(&format!("n{last}"), last);
@@ -179,7 +179,7 @@ fn a_few_of_many_evict_nobody() {
 }
 
 #[test]
-fn members_without_a_vote_are_asked_again_a_few_times() {
+fn inconclusive_vote_is_repeated() {
     let mut scene = Scene::new();
     for last in [2, 3] {
         scene.meet(&format!("n{last}"), last);
@@ -203,9 +203,9 @@ fn members_without_a_vote_are_asked_again_a_few_times() {
     panic!("{votes:?}");
 }
 
-/// With nobody to vote, the other node is asked whether it is still there.
+/// Without voters, the node challenges the rival directly.
 #[test]
-fn of_two_alone_who_finds_the_other_has_to_go() {
+fn lone_node_is_evicted_if_rival_acks() {
     for answers in [false, true] {
         let mut scene = Scene::new();
         assert_eq!(contested(&mut scene), None);
@@ -225,7 +225,7 @@ fn of_two_alone_who_finds_the_other_has_to_go() {
 }
 
 #[test]
-fn only_living_members_vote_and_each_once() {
+fn only_live_verified_members_vote_once() {
     let mut scene = Scene::new();
     for last in [2, 3, 4, 5, 6] {
         scene.meet(&format!("n{last}"), last);
@@ -235,8 +235,8 @@ fn only_living_members_vote_and_each_once() {
     }
     scene.fail("n5");
     let query = contested(&mut scene).expect("the cluster is asked");
-    // Invalid voters: invented names, a member's name from another address, a failed member, one that never answered,
-    // this node's own name, and a second vote.
+    // Invalid votes: spoofed names, a member's name from another address, a failed member, an unverified member, the local name,
+    // and duplicates.
     for number in 0..100 {
         let name = format!("x{number}");
         scene.handle_from(addr(66), answer(&name, query, &vote(66), 0));
@@ -256,7 +256,7 @@ fn only_living_members_vote_and_each_once() {
 }
 
 #[test]
-fn a_vote_waits_until_the_node_of_the_name_has_answered() {
+fn vote_waits_until_candidate_is_verified() {
     let mut scene = Scene::new();
     scene.meet("n3", 3);
     scene.hear_query(&query("_serf_conflict", b"n3", 0));
@@ -273,7 +273,7 @@ fn a_vote_waits_until_the_node_of_the_name_has_answered() {
 }
 
 #[test]
-fn conflict_queries_are_answered_by_everybody_else_who_knows() {
+fn conflict_query_is_answered_only_for_verified_peer() {
     let mut scene = Scene::new();
     scene.meet("n3", 3);
     scene.sent();
@@ -291,7 +291,7 @@ fn conflict_queries_are_answered_by_everybody_else_who_knows() {
             .find_map(|(_, message)| QueryResponseMessage::decode(message).ok());
         response.map(|response| ConflictResponse::decode(response.payload).unwrap().addr)
     };
-    // An address that is only known from others may be wrong.
+    // An unverified address may be wrong.
     assert_eq!(ask(1, "nobody", false), None);
     assert_eq!(ask(2, "n3", false), None);
     assert_eq!(ask(4, "n3", true), Some(Some(addr(3))));

@@ -1,4 +1,4 @@
-//! Tests of changes that are carried out only once they are in a file, on disks of all speeds.
+//! Tests of changes that take effect only once persisted, including on slow or hung disks.
 
 use super::*;
 use crate::util::work::{Clock, late};
@@ -22,7 +22,7 @@ fn tags_change_only_once_they_are_written() {
     scene.serf.file_written(scene.now, Ok(()));
     assert_eq!(scene.outcome(operation_id), Some(Outcome::Done(Ok(()))));
     assert_eq!(scene.serf.local().tags, tags);
-    // Too many tags are not written.
+    // Oversized tags are not written.
     assert_eq!(scene.serf.poll_file(), None);
     let long: Tags = [("long", "x".repeat(600))].into_iter().collect();
     let operation_id = scene.start(Operation::SetTags(long));
@@ -35,7 +35,7 @@ fn tags_change_only_once_they_are_written() {
 }
 
 #[test]
-fn changes_that_wait_for_a_slow_disk_are_written_together_and_none_is_lost() {
+fn tag_changes_during_slow_write_are_batched() {
     let mut scene = Scene::with(|config| {
         config.tags_file = Some("tags".into());
         config.tags = [("role", "web"), ("old", "1")].into_iter().collect();
@@ -81,7 +81,7 @@ fn changes_that_wait_for_a_slow_disk_are_written_together_and_none_is_lost() {
 }
 
 #[test]
-fn a_disk_that_hangs_makes_a_bounded_number_of_changes_wait() {
+fn pending_tag_changes_are_bounded() {
     let mut scene = Scene::with(|config| config.tags_file = Some("tags".into()));
     let mut start = |number: u64| {
         let tags = [("number", number.to_string())].into_iter().collect();
@@ -107,7 +107,7 @@ fn a_disk_that_hangs_makes_a_bounded_number_of_changes_wait() {
 }
 
 #[test]
-fn many_changes_of_tags_are_written_in_several_turns() {
+fn tag_change_backlog_spans_multiple_writes() {
     let mut scene = Scene::with(|config| config.tags_file = Some("tags".into()));
     scene.serf.set_clock(Clock::Real(late));
     let operations = ["a", "b", "c", "d"].map(|tag| {
@@ -134,7 +134,7 @@ fn many_changes_of_tags_are_written_in_several_turns() {
 }
 
 #[test]
-fn changes_of_tags_do_not_keep_the_snapshot_waiting() {
+fn tag_writes_do_not_starve_snapshot() {
     let mut scene = Scene::with(|config| {
         config.tags_file = Some("tags".into());
         config.snapshot = Some(Snapshot::new(Instant::now(), b"", AfterLeave::StayAway));
@@ -153,7 +153,7 @@ fn changes_of_tags_do_not_keep_the_snapshot_waiting() {
 }
 
 #[test]
-fn one_tag_is_changed_without_the_others() {
+fn set_tag_preserves_other_tags() {
     for tags_file in [None, Some("tags".into())] {
         let mut scene = Scene::with(|config| {
             config.tags_file = tags_file;

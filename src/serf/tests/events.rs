@@ -1,4 +1,4 @@
-//! Tests of user events: who gets them when, how large they can be, and how many are kept.
+//! Tests of user events: delivery, ordering, size limits and retention.
 
 use super::*;
 use crate::gossip::codec::stream::USER_STATE_BYTES_MAX;
@@ -15,7 +15,7 @@ fn user_event<'a>(ltime: u64, name: &'a str) -> UserEventMessage<'a> {
 }
 
 #[test]
-fn an_event_is_told_and_passed_on_once() {
+fn event_is_delivered_and_rebroadcast_once() {
     let mut scene = Scene::new();
     scene.meet("n2", 2);
     scene.outputs();
@@ -30,12 +30,12 @@ fn an_event_is_told_and_passed_on_once() {
         .sent()
         .into_iter()
         .filter(|(_, sent)| *sent == expected);
-    // As often as any broadcast in a cluster of two, and perhaps with a ping.
+    // The retransmit limit of a two-node cluster, plus possibly one copy piggybacked on a ping.
     assert!((4..=5).contains(&passed_on.count()));
 }
 
 #[test]
-fn events_of_a_packet_are_told_in_the_order_in_which_they_were_sent() {
+fn events_in_one_packet_are_delivered_in_send_order() {
     let mut scene = Scene::new();
     // Senders put the newest message first.
     let names = [(13, "deploy 10"), (12, "deploy 9"), (11, "deploy 8")];
@@ -49,7 +49,7 @@ fn events_of_a_packet_are_told_in_the_order_in_which_they_were_sent() {
     assert_eq!(told, [11, 12, 13]);
 }
 
-/// Passes the packets between two nodes for some seconds. Returns the names of the events that the other one hears.
+/// Exchanges packets between two nodes for a few seconds. Returns the names of the events that `other` delivers.
 fn talk(one: &mut Scene, other: &mut Scene) -> Vec<String> {
     let mut told = Vec::new();
     for _ in 0..1000 {
@@ -87,9 +87,9 @@ fn two_nodes() -> (Scene, Scene) {
 }
 
 #[test]
-fn a_burst_arrives_whole_and_in_its_order() {
+fn event_burst_arrives_complete_and_ordered() {
     let (mut one, mut other) = two_nodes();
-    // More than the Lamport times that Serf looks back.
+    // More events than fit in Serf's Lamport window.
     let numbers = 0..3000;
     let now = one.now;
     for number in numbers.clone() {
@@ -102,7 +102,7 @@ fn a_burst_arrives_whole_and_in_its_order() {
 }
 
 #[test]
-fn an_event_that_would_push_out_an_earlier_one_is_refused_until_there_is_room() {
+fn backpressure_rejects_events_instead_of_dropping() {
     let (mut one, mut other) = two_nodes();
     let (mut accepted, mut told) = (Vec::new(), Vec::new());
     for _ in 0..2 {
@@ -125,7 +125,7 @@ fn an_event_that_would_push_out_an_earlier_one_is_refused_until_there_is_room() 
 }
 
 #[test]
-fn an_event_that_gossip_has_missed_is_passed_on() {
+fn event_from_push_pull_is_rebroadcast_once() {
     let mut scene = Scene::new();
     scene.meet("n2", 2);
     let state = PushPullMessage {
@@ -143,7 +143,7 @@ fn an_event_that_gossip_has_missed_is_passed_on() {
 }
 
 #[test]
-fn events_of_a_push_pull_are_told_in_lamport_order_and_old_ones_not_when_joining() {
+fn push_pull_events_are_ordered_and_skipped_on_join() {
     let state = |events| PushPullMessage {
         event_ltime: 10,
         events,
@@ -173,7 +173,7 @@ fn events_of_a_push_pull_are_told_in_lamport_order_and_old_ones_not_when_joining
 }
 
 #[test]
-fn events_too_large_are_refused_with_the_limit() {
+fn oversized_event_error_includes_limit() {
     let mut scene = Scene::new();
     let now = scene.now;
     let event = |serf: &mut Serf, length| serf.user_event(now, "x", &vec![0; length], false);
@@ -191,7 +191,7 @@ fn events_too_large_are_refused_with_the_limit() {
 }
 
 #[test]
-fn events_and_queries_go_on_after_absurd_times() {
+fn events_and_queries_survive_extreme_lamport_times() {
     use crate::serf::events::{LTIME_MAX, REACH};
     for ltime in [LTIME_MAX, LTIME_MAX + REACH, u64::MAX] {
         let mut scene = Scene::new();
@@ -239,7 +239,7 @@ fn flood(scene: &mut Scene, number: u64) {
 }
 
 #[test]
-fn large_states_leave_little_behind_and_a_newcomer_hears_of_late_events() {
+fn event_flood_keeps_history_bounded_and_recent() {
     let mut scene = Scene::new();
     for number in 0..8 {
         flood(&mut scene, number);
@@ -263,7 +263,7 @@ fn large_states_leave_little_behind_and_a_newcomer_hears_of_late_events() {
 }
 
 #[test]
-fn an_event_that_no_packet_can_hold_is_dropped() {
+fn event_above_udp_limit_is_dropped() {
     let mut scene = Scene::new();
     let payload = vec![0; 70_000];
     let huge = UserEventMessage {

@@ -4,7 +4,7 @@ use super::*;
 use crate::serf::message::encode_tag_filter;
 use crate::util::work::late;
 
-/// Most steps for a query's filters, including the last charge.
+/// Upper bound on the steps for a query's filters, including the last charge.
 const STEPS_MAX: u64 = 2 * 1024 * 1024;
 
 /// A node with the tag `role=web`, and four others, so that all transmissions of a query are in one round.
@@ -26,14 +26,14 @@ fn hear(scene: &mut Scene, ltime: u64, filter: &[u8], count: usize) -> (bool, bo
     scene.hear(|out| out.extend_from_slice(&message));
     let mut outputs = scene.outputs().into_iter();
     let told = outputs.any(|output| matches!(output, Output::Event(Event::Query(_))));
-    // Not so long that the other nodes are dead at the end of a test.
+    // Keep the wait short, so that the other nodes are not declared dead before the test ends.
     scene.wait(Duration::from_millis(500));
     let passed_on = scene.sent().iter().any(|(_, sent)| *sent == message);
     (told, passed_on)
 }
 
 #[test]
-fn a_query_of_large_filters_is_passed_on_and_costs_this_node_a_bounded_time() {
+fn expensive_filters_are_bounded_and_still_rebroadcast() {
     let mut scene = web();
     // The first filter rejects this node, so the others are not evaluated.
     let filter = encode_tag_filter("role", r"\w{500}");
@@ -55,7 +55,7 @@ fn a_query_of_large_filters_is_passed_on_and_costs_this_node_a_bounded_time() {
 }
 
 #[test]
-fn a_query_whose_filter_is_none_is_passed_on_and_not_answered() {
+fn query_with_invalid_regex_is_rebroadcast_but_ignored() {
     let mut scene = web();
     for (at, expression) in ["(", r"\pX", "a**"].into_iter().enumerate() {
         let ltime = 1 + u64::try_from(at).unwrap();
@@ -100,14 +100,17 @@ fn filters_are_compiled_once_however_many_members_are_counted() {
 }
 
 #[test]
-fn when_it_is_too_much_to_count_who_is_asked_a_query_ends_at_its_deadline() {
+fn over_budget_filters_disable_early_done() {
     let mut scene = early(3);
     let query = ask(&mut scene, r"\w{99}|", 30);
     for from in ["me", "n0", "n1", "n2"] {
         scene.hear(answer(from, query, b"1", 0));
     }
     let done = Output::QueryDone { query };
-    assert!(scene.outputs().contains(&done), "it is not too much yet");
+    assert!(
+        scene.outputs().contains(&done),
+        "the filters are within the budget"
+    );
 
     let mut scene = early(3);
     let query = ask(&mut scene, r"\w{999}|", 30);
@@ -121,7 +124,7 @@ fn when_it_is_too_much_to_count_who_is_asked_a_query_ends_at_its_deadline() {
 }
 
 #[test]
-fn queries_are_passed_on_at_once_and_looked_at_one_by_one() {
+fn queries_are_rebroadcast_immediately_but_processed_in_slices() {
     let mut scene = web();
     scene.serf.set_clock(Clock::Real(late));
     let filter = encode_tag_filter("role", "^web$");
@@ -144,11 +147,15 @@ fn queries_are_passed_on_at_once_and_looked_at_one_by_one() {
     };
     assert_eq!(told(&mut scene), 1);
     assert_eq!(figure(&scene, "query_queue"), 3);
-    // Another packet does not hurry it.
+    // Another packet does not grant a new time slice.
     scene.meet("n7", 7);
     assert_eq!(told(&mut scene), 0);
     for _ in 0..2 {
-        assert_eq!(scene.serf.poll_timeout(), Some(scene.now), "it goes on");
+        assert_eq!(
+            scene.serf.poll_timeout(),
+            Some(scene.now),
+            "deferred queries remain"
+        );
         scene.serf.handle_timeout(scene.now);
         assert_eq!(told(&mut scene), 1);
     }

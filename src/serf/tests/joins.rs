@@ -1,4 +1,4 @@
-//! Tests of joins by clients and by the node itself, and of cancelled operations.
+//! Tests of joins by clients and by the node itself, and of canceled operations.
 
 use super::*;
 
@@ -13,7 +13,7 @@ fn join(addresses: &[&str]) -> Operation {
 }
 
 #[test]
-fn operations_that_nobody_waits_for_are_cancelled() {
+fn cancel_stops_joins_and_queued_key_operations() {
     let mut scene = encrypted(false);
     scene.meet("n2", 2);
     scene.outputs();
@@ -37,14 +37,14 @@ fn operations_that_nobody_waits_for_are_cancelled() {
     let mut ended: Vec<OperationId> = scene.outputs().iter().filter_map(completed).collect();
     ended.sort_unstable();
     assert_eq!(ended, [small, keys, waiting]);
-    // Cancelling again has no effect.
+    // Canceling again has no effect.
     scene.serf.cancel(scene.now, large);
     scene.serf.cancel(scene.now, small);
 }
 
 #[test]
-fn old_events_that_come_before_the_answer_to_a_join_are_not_told() {
-    // Another node may compare its state before the one that is joined.
+fn old_events_before_first_state_are_not_delivered() {
+    // Another peer's state may arrive before the state of the joined node.
     for is_join in [true, false] {
         check_first_state(is_join);
     }
@@ -71,7 +71,7 @@ fn check_first_state(is_join: bool) {
 }
 
 #[test]
-fn a_join_that_nobody_answers_is_no_news_for_the_others() {
+fn failed_join_broadcasts_no_intent() {
     let mut scene = Scene::new();
     scene.meet("n2", 2);
     let operation_id = scene.start(join(&["10.0.0.8:77"]));
@@ -88,7 +88,7 @@ fn a_join_that_nobody_answers_is_no_news_for_the_others() {
 }
 
 #[test]
-fn clients_joins_leave_room_for_the_node_s_own() {
+fn client_joins_do_not_starve_own_joins() {
     let mut scene = Scene::new();
     for client in 0..60 {
         let addresses: Vec<String> = (1..50)
@@ -107,7 +107,7 @@ fn clients_joins_leave_room_for_the_node_s_own() {
 }
 
 #[test]
-fn a_seed_s_silence_is_told_once_and_the_first_answer_too() {
+fn seed_failure_and_first_response_are_reported_once() {
     let [seed, own] = ["10.0.0.2:7946", "10.0.0.1:7946"];
     let mut scene = Scene::with(|config| {
         assert_eq!(config.advertise.to_string(), own);
@@ -144,7 +144,7 @@ fn a_seed_s_silence_is_told_once_and_the_first_answer_too() {
     };
     assert_eq!(**silent, *seed);
     assert!(reason.contains("connection refused"), "{reason}");
-    // It finds this node first. It is a member then, and need not be asked.
+    // The seed contacts this node first, so it is a member and need not be dialed.
     scene.meet("n2", 2);
     scene.wait(Duration::from_secs(5));
     let answered = Output::SeedAnswered { seed: seed.into() };

@@ -53,7 +53,7 @@ fn key_queries_change_the_ring_and_write_it_only_on_change() {
 }
 
 #[test]
-fn a_list_of_keys_too_long_for_an_answer_is_cut_and_says_so() {
+fn oversized_key_list_is_truncated_with_notice() {
     let mut scene = Scene::with(|config| {
         let mut ring = Keyring::new(key(0));
         for byte in 1..60 {
@@ -75,7 +75,7 @@ fn a_list_of_keys_too_long_for_an_answer_is_cut_and_says_so() {
 }
 
 #[test]
-fn key_operations_run_one_after_the_other_and_count_who_answered() {
+fn key_operations_run_sequentially_and_count_responses() {
     let mut scene = encrypted(false);
     scene.meet("n2", 2);
     scene.outputs();
@@ -149,7 +149,7 @@ fn report(keys: Vec<String>, message: String, result: bool) -> Vec<u8> {
 }
 
 #[test]
-fn reports_are_taken_of_members_and_bounded() {
+fn key_report_counts_only_members_and_is_bounded() {
     let mut scene = encrypted(false);
     for last in 2..6 {
         scene.meet(&format!("n{last}"), last);
@@ -157,7 +157,7 @@ fn reports_are_taken_of_members_and_bounded() {
     scene.outputs();
     let operation_id = scene.start(Operation::Key(KeyOperation::List));
     let query = current(&mut scene);
-    // Answers from invented names don't count and are not stored.
+    // Responses from spoofed names are neither counted nor stored.
     for number in 0..100 {
         let name = format!("x{number}");
         scene.hear(answer(
@@ -168,7 +168,7 @@ fn reports_are_taken_of_members_and_bounded() {
         ));
     }
     assert_eq!(scene.outcome(operation_id), None);
-    // An invalid answer, an invalid key, and one that is too long.
+    // Two malformed responses, an oversized response, and an overlong key.
     scene.hear(answer("n2", query, &[9; 1000], 0));
     scene.hear(answer("n3", query, b"\x08\xc1", 0));
     let keys: Vec<String> = (0..3000).map(|key| key.to_string()).collect();
@@ -207,7 +207,7 @@ fn reports_are_taken_of_members_and_bounded() {
 }
 
 #[test]
-fn many_changes_at_once_are_written_together() {
+fn concurrent_key_changes_are_batched() {
     let mut scene = encrypted(true);
     scene.meet("n2", 2);
     let mut answers = Vec::new();
@@ -244,7 +244,7 @@ fn many_changes_at_once_are_written_together() {
 }
 
 #[test]
-fn a_key_changes_only_for_a_node_that_asks_now() {
+fn key_change_requires_confirmed_challenge() {
     let says = |key_query| {
         let presence = Presence {
             key_query,
@@ -257,11 +257,11 @@ fn a_key_changes_only_for_a_node_that_asks_now() {
     let (serfs, ours) = (Extensions::default(), Extensions::EMPTY);
     for (extensions, said, counts) in [
         (ours, says(Some(7)), true),
-        // It asks for something else, or for nothing.
+        // The requester is running a different operation, or none.
         (ours, says(Some(8)), false),
         (ours, says(None), false),
         (serfs, says(None), false),
-        // Serf's agents don't say what they ask.
+        // Serf agents do not report their running operation.
         (ours, Some(Vec::new()), false),
         (serfs, Some(Vec::new()), true),
         (serfs, None, false),
@@ -281,7 +281,7 @@ fn a_key_changes_only_for_a_node_that_asks_now() {
         };
         scene.hear_query(&query);
         let keys = |scene: &Scene| scene.serf.gossip().keyring().unwrap().keys().len();
-        // Without an answer it is asked again, but not for ever.
+        // An unanswered challenge is retried a limited number of times.
         while !dialled(&mut scene).is_empty() {
             assert_eq!(keys(&scene), 2);
             scene.serf.handle_proved(Some(7), said.as_deref());

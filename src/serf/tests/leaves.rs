@@ -1,4 +1,4 @@
-//! Tests of nodes that leave, and of what others say about it.
+//! Tests of graceful leaves, and of leave intents from other nodes.
 
 use super::*;
 
@@ -13,7 +13,7 @@ fn left_elsewhere(node: &str, ltime: u64) -> PushPullMessage<'_> {
 }
 
 #[test]
-fn a_leave_said_of_this_node_is_refuted_until_it_leaves() {
+fn leave_intent_about_local_node_is_refuted() {
     let mut scene = Scene::new();
     scene.meet("n2", 2);
     scene.hear_leave("me", 30, false);
@@ -50,7 +50,7 @@ fn a_leave_said_of_this_node_is_refuted_until_it_leaves() {
 }
 
 #[test]
-fn a_leave_counts_also_after_the_state_of_the_node_that_leaves() {
+fn leave_intent_applies_after_leaving_nodes_state() {
     let mut leaves = Scene::new();
     leaves.meet("n2", 2);
     leaves.start(Operation::Leave);
@@ -92,7 +92,7 @@ fn a_lone_node_leaves_at_once_and_emits_its_coalesced_events() {
 }
 
 #[test]
-fn a_removal_overtakes_other_intents_and_has_more_time_in_larger_clusters() {
+fn force_leave_bypasses_backlog_and_scales_timeout() {
     for (others, seconds) in [(2, 5), (20, 10)] {
         let mut scene = Scene::new();
         for last in 2..2 + others {
@@ -116,7 +116,7 @@ fn a_removal_overtakes_other_intents_and_has_more_time_in_larger_clusters() {
 }
 
 #[test]
-fn of_what_a_node_intends_only_the_last_is_passed_on() {
+fn only_latest_intent_per_node_is_queued() {
     let mut scene = Scene::new();
     scene.meet("n2", 2);
     scene.meet("n3", 3);
@@ -149,7 +149,7 @@ fn a_live_member_is_not_seen_as_leaving() {
 }
 
 #[test]
-fn comparing_the_same_twice_makes_no_time_pass() {
+fn repeated_push_pull_does_not_advance_member_clock() {
     let mut scene = Scene::new();
     scene.meet("n2", 2);
     scene.fail("n2");
@@ -158,7 +158,7 @@ fn comparing_the_same_twice_makes_no_time_pass() {
     assert_eq!(scene.status("n2"), Some(MemberStatus::Left));
     let time = |scene: &Scene| figure(scene, "member_time");
     let before = time(&scene);
-    // As from another node that received it from this one.
+    // Simulate a peer that learned the status from this node.
     for _ in 0..3 {
         let ltime = before - 1;
         scene.compare(false, &left_elsewhere("n2", ltime));

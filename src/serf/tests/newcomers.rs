@@ -1,4 +1,4 @@
-//! Tests of a node without a snapshot: the past of its cluster, and recorded messages, are no news for it.
+//! Tests of a node that has just started: the cluster's past events and replayed messages are not delivered.
 
 use super::*;
 
@@ -24,7 +24,7 @@ fn ask(scene: &mut Scene, ltime: u64) -> usize {
 }
 
 #[test]
-fn it_tells_its_own_news_alone_until_the_first_state() {
+fn only_local_messages_are_delivered_before_first_state() {
     let mut scene = Scene::alone(|_| {});
     scene.hear(event(4));
     assert_eq!(ask(&mut scene, 4), 0);
@@ -160,7 +160,7 @@ fn a_replay_brings_old_events_and_no_old_queries() {
 }
 
 #[test]
-fn a_recorded_key_operation_changes_no_key() {
+fn replayed_key_operation_changes_no_key() {
     let with_keys = |config: &mut SerfConfig| {
         let mut ring = Keyring::new(key(1));
         ring.install(key(2)).unwrap();

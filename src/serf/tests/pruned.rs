@@ -1,4 +1,4 @@
-//! Tests of pruned nodes that are said to be alive again.
+//! Tests of pruned nodes that are reported alive again.
 
 use super::*;
 use crate::gossip::codec::message::Ack;
@@ -12,12 +12,16 @@ fn returned() -> Scene {
     assert_eq!(scene.status("n2"), None);
     while scene.serf.poll_network().is_some() {}
     scene.handle_alive("n2", 2, 2);
-    assert_eq!(scene.status("n2"), None, "hearsay is not enough");
+    assert_eq!(
+        scene.status("n2"),
+        None,
+        "an unverified claim is not enough"
+    );
     scene
 }
 
 #[test]
-fn one_that_answers_is_a_member_at_once() {
+fn pruned_node_is_readmitted_on_ack() {
     let mut scene = returned();
     scene.wait(Duration::ZERO);
     let asked = pings(&mut scene, addr(2));
@@ -30,7 +34,7 @@ fn one_that_answers_is_a_member_at_once() {
     assert_eq!(scene.status("n2"), Some(MemberStatus::Alive));
 }
 
-/// Lets `n2` answer every ping for so many seconds.
+/// Lets `n2` ack every ping for this many seconds.
 fn answer(scene: &mut Scene, seconds: u32) {
     for _ in 0..10 * seconds {
         scene.wait(Duration::from_millis(100));
@@ -41,9 +45,9 @@ fn answer(scene: &mut Scene, seconds: u32) {
     }
 }
 
-/// It answers all the time, which is no reason to take it back.
+/// The node acks pings throughout, which is no reason to readmit it.
 #[test]
-fn one_that_was_pruned_while_it_ran_stays_away_until_it_was_gone() {
+fn node_pruned_while_running_stays_out_until_it_fails() {
     let mut scene = Scene::new();
     scene.meet("n2", 2);
     scene.hear_leave("n2", 5, true);
@@ -51,15 +55,15 @@ fn one_that_was_pruned_while_it_ran_stays_away_until_it_was_gone() {
     answer(&mut scene, 40);
     assert_eq!(scene.status("n2"), None);
     scene.fail("n2");
-    assert_eq!(scene.status("n2"), None, "it is no member that fails");
+    assert_eq!(scene.status("n2"), None, "a non-member cannot fail");
     scene.handle_alive("n2", 2, 2);
     answer(&mut scene, 40);
     assert_eq!(scene.status("n2"), Some(MemberStatus::Alive));
 }
 
-/// What it said itself was lost, and others know it.
+/// The node's own join intent was lost, but other members received it.
 #[test]
-fn one_that_others_list_again_is_back() {
+fn pruned_node_listed_by_peer_is_readmitted() {
     let mut scene = Scene::new();
     scene.meet("n2", 2);
     scene.hear_leave("n2", 5, true);
@@ -75,10 +79,10 @@ fn one_that_others_list_again_is_back() {
     assert_eq!(scene.status("n2"), Some(MemberStatus::Alive));
 }
 
-/// Serf's agents say of themselves what they would say to refute the removal. But only one that has started knows nobody else, whether it
-/// joins now, or a member compares states with it before that.
+/// A Serf agent's join intent is indistinguishable from a refutation of the prune. However, only a node that has just started
+/// lists no other members, whether it joins or a member starts the push/pull first.
 #[test]
-fn one_that_was_pruned_while_it_ran_and_starts_again_is_back_at_once_and_all_hear_it() {
+fn restarted_pruned_node_is_readmitted_and_broadcast() {
     let alive = Some(MemberStatus::Alive);
     for (join, others, status) in [
         (true, vec![], alive),

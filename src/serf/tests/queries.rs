@@ -1,9 +1,9 @@
-//! Tests of queries: what a node makes of those of others, and when its own end.
+//! Tests of incoming queries, and of the completion of outgoing queries.
 
 use super::*;
 
 #[test]
-fn a_query_of_another_node_is_told_acknowledged_and_answered() {
+fn remote_query_is_delivered_acked_and_answered() {
     let mut scene = Scene::new();
     scene.meet("n2", 2);
     scene.outputs();
@@ -31,7 +31,7 @@ fn a_query_of_another_node_is_told_acknowledged_and_answered() {
 }
 
 #[test]
-fn others_relay_an_answer_too_if_the_query_asks_for_it() {
+fn relay_factor_sends_reply_through_other_members() {
     let mut scene = Scene::new();
     for last in [2, 3] {
         scene.meet(&format!("n{last}"), last);
@@ -61,7 +61,7 @@ fn others_relay_an_answer_too_if_the_query_asks_for_it() {
 }
 
 #[test]
-fn answers_to_a_query_are_told_once_each_and_done_ends_it() {
+fn responses_are_deduplicated_and_stop_at_deadline() {
     let mut scene = Scene::new();
     for last in [2, 3] {
         scene.meet(&format!("n{last}"), last);
@@ -103,7 +103,7 @@ fn answers_to_a_query_are_told_once_each_and_done_ends_it() {
 }
 
 #[test]
-fn a_query_can_be_done_once_everybody_has_answered() {
+fn early_done_completes_after_all_responses() {
     for request_ack in [false, true] {
         let mut scene = Scene::with(|config| config.early_done = true);
         scene.meet("n2", 2);
@@ -122,14 +122,14 @@ fn a_query_can_be_done_once_everybody_has_answered() {
         assert_eq!(scene.outputs().contains(&done), !request_ack);
         scene.hear(answer("n3", id, b"", FLAG_ACK));
         assert_eq!(scene.outputs().contains(&done), request_ack);
-        // The effect occurs only once.
+        // The query does not complete a second time at its deadline.
         scene.wait(Duration::from_secs(2));
         assert_eq!(scene.outputs(), []);
     }
 }
 
 #[test]
-fn a_query_for_nobody_is_done_at_once() {
+fn early_done_without_targets_completes_immediately() {
     let mut scene = Scene::with(|config| config.early_done = true);
     let request = QueryRequest {
         filter_nodes: vec!["gone".into()],

@@ -1,4 +1,4 @@
-//! Tests of received queries: no sender can displace all queries of others.
+//! Tests of incoming query limits: no sender can evict all queries of other senders.
 
 use std::sync::LazyLock;
 
@@ -29,7 +29,7 @@ fn flood(scene: &mut Scene, name: &str, source: impl Fn(u32) -> String) {
     }
 }
 
-/// A clock that stands still, so that no share of a turn is over.
+/// A frozen clock, so that no time slice ever ends.
 fn still() -> Instant {
     static NOW: LazyLock<Instant> = LazyLock::new(Instant::now);
     *NOW
@@ -44,7 +44,7 @@ fn told_queries(scene: &mut Scene) -> Vec<QueryEvent> {
 }
 
 #[test]
-fn a_flood_of_queries_makes_a_node_deaf_to_nobody() {
+fn query_flood_does_not_starve_other_senders() {
     let sources: [fn(u32) -> String; 2] = [|_| "loud".to_owned(), |id| format!("x{id}")];
     for source in sources {
         let mut scene = encrypted(false);
@@ -70,14 +70,14 @@ fn a_flood_of_queries_makes_a_node_deaf_to_nobody() {
         scene.envelope.set_keyring(Keyring::new(key(3)));
         let used = key_answer(&mut scene, "use-key", key(3).as_bytes(), 70_001);
         assert!(used.is_some_and(|answer| answer.result));
-        // No query is kept for the timeout that it states.
+        // No query is kept beyond the maximum lifetime, regardless of its timeout.
         scene.wait(LIFETIME);
         assert_eq!(figure(&scene, "queries_received"), 0);
     }
 }
 
 #[test]
-fn no_deadline_is_told_that_is_further_away_than_a_query_is_kept() {
+fn query_deadline_is_capped_at_lifetime() {
     let mut scene = Scene::new();
     scene.meet("n2", 2);
     scene.outputs();
@@ -92,7 +92,7 @@ fn no_deadline_is_told_that_is_further_away_than_a_query_is_kept() {
 }
 
 #[test]
-fn figures_say_what_is_kept_and_what_had_to_make_way() {
+fn stats_report_open_and_evicted_queries() {
     let mut scene = Scene::with(|config| {
         config.received_queries_max = 4;
     });

@@ -1,11 +1,11 @@
-//! Tests of the search for the nodes that a snapshot has.
+//! Tests of reconnecting to the nodes in a snapshot.
 
 use std::collections::BTreeSet;
 
 use super::*;
 
 #[test]
-fn a_snapshot_s_nodes_are_looked_for_again_and_again() {
+fn snapshot_nodes_are_retried_repeatedly() {
     let now = Instant::now();
     let file =
         b"alive: me 10.0.0.1:7946\nalive: a 10.0.0.7:1\n#failed: b 10.0.0.8:2\nevent-clock: 40\n";

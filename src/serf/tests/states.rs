@@ -1,8 +1,8 @@
-//! Tests of large states from other nodes: they don't delay other work.
+//! Tests that merging a large state does not delay other work.
 
 use super::*;
 
-/// Runs all pending turns. Returns their number.
+/// Runs event loop iterations until no work is pending. Returns their number.
 fn turns(scene: &mut Scene) -> usize {
     let mut turns = 0;
     while scene.serf.poll_timeout().is_some_and(|at| at <= scene.now) {
@@ -52,7 +52,7 @@ fn large_state(names: &[String]) -> PushPullMessage<'_> {
 }
 
 #[test]
-fn a_large_state_is_taken_in_over_many_turns() {
+fn large_state_is_merged_over_many_iterations() {
     let names: Vec<String> = (0..50_000).map(|number| format!("node-{number}")).collect();
     let mut scene = Scene::new();
     scene.meet("n2", 2);
@@ -79,7 +79,7 @@ fn a_large_state_is_taken_in_over_many_turns() {
 }
 
 #[test]
-fn a_join_ends_once_its_state_is_taken_in_and_old_events_stay_untold() {
+fn join_completes_after_merge_and_honors_replay() {
     let names: Vec<String> = (0..20_000).map(|number| format!("node-{number}")).collect();
     for replay in [false, true] {
         let mut scene = Scene::new();
@@ -115,7 +115,7 @@ fn a_join_ends_once_its_state_is_taken_in_and_old_events_stay_untold() {
 }
 
 #[test]
-fn two_states_are_taken_in_one_after_the_other() {
+fn states_are_merged_sequentially() {
     let names: Vec<String> = (0..20_000).map(|number| format!("node-{number}")).collect();
     let mut scene = Scene::new();
     for number in 0..2 {
@@ -126,7 +126,7 @@ fn two_states_are_taken_in_one_after_the_other() {
     }
     turns(&mut scene);
     assert_eq!(scene.user_events().len(), 500);
-    // Besides the first state of every scene.
+    // The fixture performs one push/pull during setup.
     assert_eq!(scene.serf.gossip().counters().push_pulls, 1 + 2);
     assert_eq!(scene.serf.gossip().held_bytes(), 0);
 }
@@ -152,7 +152,7 @@ fn an_outage_lasts_until_most_are_back() {
 }
 
 #[test]
-fn a_state_tells_the_time_of_each_kind_of_news() {
+fn state_carries_all_lamport_clocks() {
     let mut scene = Scene::new();
     scene.hear_query(&query("load", b"", 0));
     let (ltime, name) = (20, "deploy".into());

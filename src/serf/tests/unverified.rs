@@ -1,4 +1,4 @@
-//! Tests of members that never answered this node, which may be invented.
+//! Tests of unverified members, which may be spoofed.
 
 use super::*;
 
@@ -13,7 +13,7 @@ fn reaped(scene: &mut Scene) -> usize {
 }
 
 #[test]
-fn members_removed_to_make_room_are_reported_and_may_return() {
+fn evicted_members_are_reported_and_can_return() {
     let mut scene = Scene::with(|config| config.gossip.unverified.count = 2);
     for last in 2..6 {
         scene.meet(&format!("n{last}"), last);

@@ -98,7 +98,7 @@ fn invalid_messages_have_no_effect() {
 fn valid_messages_have_their_effect() {
     let payload = written(|out| NodeKeyRequest { key: &[9; 16] }.encode(out));
     let install = query_bytes("_serf_install-key", &payload, vec![]);
-    // Acknowledged and rebroadcast. It is answered once its node has proved that it asks now.
+    // The query is acked and rebroadcast. The response waits until the requester answers the nonce challenge.
     assert_eq!(effects(&install), (0, 1, 1));
     // A query that lists keys needs no payload.
     assert_eq!(effects(&query_bytes("_serf_list-keys", b"", vec![])).2, 1);
@@ -117,7 +117,7 @@ fn valid_messages_have_their_effect() {
 }
 
 #[test]
-fn one_name_that_cannot_be_is_no_harm_to_the_others_of_a_state() {
+fn invalid_name_does_not_affect_rest_of_state() {
     let mut scene = Scene::new();
     let long = "x".repeat(1401);
     scene.compare(

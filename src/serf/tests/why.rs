@@ -1,12 +1,12 @@
-//! Tests of what a node remembers of its members' troubles, and of the answer to `serfling why`.
+//! Tests of the diagnostic reports that a node returns to `serfling why`.
 
 use super::*;
 use crate::gossip::diagnostics::journal::{Note, Tcp};
 use crate::serf::why::causes::{Verdict, judge};
-use crate::serf::why::{Account, PING_QUERY, Run, question};
+use crate::serf::why::{NodeReport, PING_QUERY, Run, question};
 
-/// The node's answer, as its own client gets it.
-fn ask(scene: &mut Scene, name: &str) -> Option<Account> {
+/// The node's report, as a local client receives it.
+fn ask(scene: &mut Scene, name: &str) -> Option<NodeReport> {
     scene.outputs();
     let request = QueryRequest {
         name: PING_QUERY.to_owned(),
@@ -15,13 +15,13 @@ fn ask(scene: &mut Scene, name: &str) -> Option<Account> {
     };
     scene.serf.query(scene.now, request).unwrap();
     scene.outputs().into_iter().find_map(|output| match output {
-        Output::QueryResponse { from, payload, .. } => Account::decode(from, &payload),
+        Output::QueryResponse { from, payload, .. } => NodeReport::decode(from, &payload),
         _ => None,
     })
 }
 
 #[test]
-fn changes_of_members_are_remembered() {
+fn report_includes_membership_changes() {
     let mut scene = Scene::new();
     scene.meet("n2", 2);
     scene.meet("n9", 9);
@@ -36,9 +36,9 @@ fn changes_of_members_are_remembered() {
     assert_eq!(remark.note, Note::Failed(Some("n9".into())));
     assert!((3000..3100).contains(&remark.last), "{remark:?}");
     assert_eq!((&*account.from, account.failures.0), ("me", 1));
-    // Nobody answers in this test.
+    // No peer responds in this test, so discard the resulting isolation.
     let run = Run::default();
-    let verdict = judge("n2", &[Account { run, ..account }]);
+    let verdict = judge("n2", &[NodeReport { run, ..account }]);
     assert_eq!(verdict, Verdict::Unconfirmed("n9".to_owned()));
     let remove = Operation::ForceLeave {
         node: "n2".to_owned(),
@@ -49,7 +49,7 @@ fn changes_of_members_are_remembered() {
     assert_eq!(
         judge(
             "n2",
-            &[Account {
+            &[NodeReport {
                 run: Run::default(),
                 ..account
             }]
@@ -58,9 +58,9 @@ fn changes_of_members_are_remembered() {
     );
 }
 
-/// The latest remark of each kind is the last to be left out.
+/// The latest remark of each kind is dropped last.
 #[test]
-fn an_answer_keeps_to_its_room() {
+fn report_fits_response_limit() {
     let mut scene = Scene::new();
     scene.meet("n2", 2);
     let now = scene.now;
@@ -81,9 +81,9 @@ fn an_answer_keeps_to_its_room() {
     )));
 }
 
-/// Anybody can give another address, and the answer is long.
+/// The reply address can be spoofed, and the response is large.
 #[test]
-fn only_members_are_told_what_a_node_remembers() {
+fn reports_are_sent_only_to_members() {
     for (source, last, is_told) in [("n2", 2, true), ("n2", 66, false), ("x", 66, false)] {
         let mut scene = Scene::new();
         scene.meet("n2", 2);

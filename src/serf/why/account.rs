@@ -1,6 +1,7 @@
-//! What a member tells of another one, or of itself, when it is asked: the payload of its answer, in MsgPack.
+//! The diagnostic report that a member returns about another member or about itself, encoded as MessagePack.
 //!
-//! Any machine with the cluster's key can answer, so an [`Account`] that is too long, or that says too much, is cut.
+//! The *reporter* writes the report, and the *subject* is the member being diagnosed. Any host with the cluster's encryption key
+//! can respond, so an oversized [`NodeReport`] is truncated.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -14,103 +15,106 @@ use crate::util::msgpack;
 
 /// First byte of a payload. The fields are positional to save space, so any change to them needs a new version.
 const VERSION: u8 = 1;
-/// Room for the version and the head of a list, in bytes.
+/// Space reserved for the version byte and an array header, in bytes.
 const LIST_BYTES: usize = 4;
-/// So many remarks about each of several members are told, even if there is no room for others then.
+/// Minimum number of remarks per subject in a combined report, even if that crowds out other subjects.
 const BRIEF_REMARKS: usize = 4;
-/// Most names in one remark.
+/// Maximum number of relay names in one remark.
 const RELAYS_MAX: usize = 4;
-/// A member makes no more hard probes than this while another one is in trouble.
+/// Upper bound on the number of degraded probes that a member makes during one incident.
 const PROBED_MAX: u32 = 10;
 
-/// What a member remembers of another one, or of itself.
+/// A reporter's evidence about one subject.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Account {
-    /// The member that tells it.
+pub(crate) struct NodeReport {
+    /// The reporter's name.
     #[serde(skip)]
     pub from: String,
-    /// The status of the member in question, for this one.
+    /// The subject's status, as the reporter sees it.
     pub status: MemberStatus,
-    /// Its address; `None` if it is not known. One without a status has been no member since this one started, but was before.
+    /// The subject's address, if known. An address without a status means that the subject is in the reporter's snapshot but has
+    /// not rejoined.
     pub addr: Option<SocketAddr>,
     /// Number of other members that have not left.
     pub others: u32,
-    /// How many of these this member had trouble with at the same time.
-    pub others_hard: u32,
-    /// Whether packets from it arrive, if packets to it get lost.
+    /// Number of those members that the reporter had trouble reaching at the same time.
+    pub others_degraded: u32,
+    /// Whether packets from the subject arrive; `None` unless packets to the subject are being lost.
     pub hears_it: Option<bool>,
-    /// If it has left: the number of packets and streams from its address that had another key or label.
+    /// If the subject has left: the number of packets and streams from its address with a different encryption key or label.
     pub refused: u32,
-    /// How often it has failed, and how long ago that began, in milliseconds.
+    /// The number of the subject's failures, and the age of the first failure in milliseconds.
     pub failures: (u32, u32),
-    /// The teller's own run.
+    /// The reporter's own condition.
     pub run: Run,
-    /// What happened. The latest of each kind comes first.
-    pub remarks: Vec<Remark>,
+    /// The observations, starting with the latest of each kind.
+    pub remarks: Vec<Observation>,
 }
 
-/// What an agent knows of itself. Times are ages in milliseconds.
+/// What an agent knows about itself. Times are ages in milliseconds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Run {
-    /// When it started.
+    /// When the agent started.
     pub started: u32,
-    /// When its machine booted, if the agent was told.
+    /// When the host booted, if known.
     pub booted: Option<u32>,
-    /// How its last run ended.
+    /// How the previous run ended.
     pub last: LastRun,
-    /// For how long it was held up when it had its trouble with the member in question.
+    /// How long the agent stalled around the time of its trouble with the subject.
     pub held_up: u32,
-    /// Number of members that are failed for it now.
+    /// Number of members that the agent currently considers failed.
     pub failed: u32,
-    /// Since when nobody answers it, if there are at least two others, and whether pings arrive meanwhile.
+    /// Since when the agent has been isolated, and whether pings still arrive. Set only if there are at least two other members.
     pub unanswered: Option<(u32, bool)>,
 }
 
 /// A [`Note`] with its age.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Remark {
-    /// How long ago it was seen first, in milliseconds.
+pub(crate) struct Observation {
+    /// Age of the first occurrence, in milliseconds.
     pub first: u32,
-    /// How long ago it was seen last, in milliseconds.
+    /// Age of the latest occurrence, in milliseconds.
     pub last: u32,
-    /// How often it was seen.
+    /// Number of occurrences.
     pub count: u32,
-    /// What was seen.
+    /// The observation.
     pub note: Note,
 }
 
-impl Account {
-    /// Whether this member reached hardly any other.
+impl NodeReport {
+    /// Whether the reporter had trouble reaching most other members.
     pub(crate) const fn is_cut_off(&self) -> bool {
-        self.others_hard > self.others / 2
+        self.others_degraded > self.others / 2
     }
 
-    /// Whether this member had trouble with so many others that the cause may be its own.
+    /// Whether the reporter had trouble with so many members that it may be at fault itself.
     pub(crate) fn is_troubled(&self) -> bool {
-        self.others_hard > self.others.min(PROBED_MAX) / 2
+        self.others_degraded > self.others.min(PROBED_MAX) / 2
     }
 
-    /// Since when this member reaches nobody, if there are several whom it could reach.
+    /// Since when the reporter has been isolated, if it has at least two peers.
     pub(crate) fn is_alone_since(&self) -> Option<u32> {
         self.run.unanswered.map(|(since, _)| since)
     }
 
-    /// Whether most other members have failed for this one.
+    /// Whether the reporter considers most other members failed.
     pub(crate) const fn has_lost_most(&self) -> bool {
         self.run.failed > self.others / 2
     }
 
-    /// Whether this member knows nothing.
+    /// Whether the reporter knows nothing about the subject.
     pub(super) fn is_empty(&self) -> bool {
-        self.status == MemberStatus::None && self.remarks.is_empty() && !self.misses_it()
+        self.status == MemberStatus::None
+            && self.remarks.is_empty()
+            && !self.subject_has_not_rejoined()
     }
 
-    /// Whether the member in question was here before this one started, and has not come back.
-    pub(crate) fn misses_it(&self) -> bool {
+    /// Whether the subject is in the reporter's snapshot but has not rejoined.
+    pub(crate) fn subject_has_not_rejoined(&self) -> bool {
         self.status == MemberStatus::None && self.addr.is_some()
     }
 
-    /// The same, told so long after it was said.
+    /// Adds `by` to every age in the report.
     pub(crate) fn aged(mut self, by: Duration) -> Self {
         let by = u32::try_from(by.as_millis()).unwrap_or(u32::MAX);
         let run = &mut self.run;
@@ -125,12 +129,12 @@ impl Account {
         self
     }
 
-    /// The payload, of at most `room` bytes.
+    /// Encodes the report in at most `room` bytes.
     pub(super) fn encode(self, room: usize) -> Vec<u8> {
         payload(&self.cut(room, 0))
     }
 
-    /// The same without the remarks that do not fit into `room` bytes, but with the first `least` ones.
+    /// Drops the remarks that do not fit in `room` bytes, but always keeps the first `least` remarks.
     fn cut(mut self, room: usize, least: usize) -> Self {
         let more = self.remarks.split_off(least.min(self.remarks.len()));
         let mut left = room.saturating_sub(encoded(&self).len() + LIST_BYTES);
@@ -143,8 +147,8 @@ impl Account {
         self
     }
 
-    /// The same in about `room` bytes: without the names in probes and suspicions, and with fewer remarks. No kind is left out as such:
-    /// a later sign of life, for example, tells that the remarks before it are over.
+    /// Shrinks the report to about `room` bytes by dropping the names in probes and suspicions, and then some remarks. No kind
+    /// of remark is dropped categorically: a later sign of life, for example, shows that earlier problems are over.
     fn brief(mut self, room: usize) -> Self {
         if encoded(&self).len() <= room {
             return self;
@@ -159,7 +163,7 @@ impl Account {
         self.cut(room, BRIEF_REMARKS)
     }
 
-    /// The payload for accounts of `count` members, of at most `room` bytes, which they share. The last ones are left out.
+    /// Encodes reports about `count` subjects, which share `room` bytes. Trailing reports that do not fit are omitted.
     pub(super) fn encode_all(
         all: impl Iterator<Item = (String, Self)>,
         count: usize,
@@ -179,7 +183,7 @@ impl Account {
         payload(&list)
     }
 
-    /// Reads the payload of this member's answer about several; none if it is invalid.
+    /// Decodes a combined report from the member `from`. An invalid payload yields an empty list.
     pub(crate) fn decode_all(from: &str, payload: &[u8]) -> Vec<(String, Self)> {
         let mut all: Vec<(String, Self)> = decoded(payload).unwrap_or_default();
         for (_, account) in &mut all {
@@ -189,7 +193,7 @@ impl Account {
         all
     }
 
-    /// Cuts what no honest member tells.
+    /// Truncates lists to the sizes that an honest member sends.
     fn limit(&mut self) {
         self.remarks.truncate(NOTES_PER_MEMBER);
         for remark in &mut self.remarks {
@@ -199,7 +203,7 @@ impl Account {
         }
     }
 
-    /// Reads the payload of this member's answer; `None` if it is invalid.
+    /// Decodes a report from the member `from`. Returns `None` if the payload is invalid.
     pub(crate) fn decode(from: String, payload: &[u8]) -> Option<Self> {
         let mut account: Self = decoded(payload)?;
         account.limit();
@@ -215,7 +219,7 @@ fn decoded<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> Option<T> {
     msgpack::decode(payload.strip_prefix(&[VERSION])?).ok()
 }
 
-/// Plain data in MsgPack, which can't fail.
+/// Encodes plain data as MessagePack, which cannot fail.
 fn encoded(data: &impl Serialize) -> Vec<u8> {
     rmp_serde::to_vec(data).unwrap_or_default()
 }
@@ -225,14 +229,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn trouble_with_a_few_others_counts_in_a_large_cluster_too() {
+    fn troubled_threshold_is_capped_in_large_clusters() {
         for (others, hard, expected) in
             [(4, 2, false), (4, 3, true), (100, 5, false), (100, 6, true)]
         {
-            let account = Account {
+            let account = NodeReport {
                 others,
-                others_hard: hard,
-                ..Account::default()
+                others_degraded: hard,
+                ..NodeReport::default()
             };
             assert_eq!(account.is_troubled(), expected, "{hard} of {others}");
         }

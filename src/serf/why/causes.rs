@@ -1,11 +1,12 @@
-//! The table of causes and facts, and the [`Verdict`] by elimination.
+//! The decision table that derives a [`Verdict`] from facts by elimination.
 //!
-//! Each [`Row`] names a cause, the facts that must have been seen for it, and those that contradict it. All other facts may be. A fact
-//! that outweighs others (`WEIGHTY`) also contradicts every cause that does not require it.
+//! Each [`Row`] lists a cause, the facts that the cause requires, and the facts that contradict it. All other facts are
+//! irrelevant to the row. In addition, the highest-ranking dominant fact (`DOMINANT_FACTS`) rules out every cause that does not require
+//! it.
 
 use std::net::{IpAddr, SocketAddr};
 
-use super::Account;
+use super::NodeReport;
 use super::facts::Fact::{self, *};
 use super::facts::Facts;
 use crate::gossip::diagnostics::journal::Note;
@@ -184,8 +185,8 @@ const TABLE: &[Row] = &[
     row(held_up,                          &[Present, Delayed],                   &[TcpOnly, Relayed, LargeLost, NoStreams]),
 ];
 
-/// Why the member of this name is in trouble, or was the last time.
-pub(crate) fn judge(name: &str, accounts: &[Account]) -> Verdict {
+/// Diagnoses the current or most recent problem of the named member.
+pub(crate) fn judge(name: &str, accounts: &[NodeReport]) -> Verdict {
     let facts = Facts::new(name, accounts);
     let mut left: Vec<Verdict> = Vec::new();
     for row in TABLE.iter().filter(|row| row.fits(&facts)) {
@@ -224,8 +225,11 @@ fn removed(facts: &Facts<'_>) -> Verdict {
     Verdict::Removed(here.next().map(|(account, _)| account.from.clone()))
 }
 
-/// The verdict on the first remark for which there is one.
-fn by_remark(facts: &Facts<'_>, verdict: impl Fn(&Account, &Note) -> Option<Verdict>) -> Verdict {
+/// Returns the verdict for the first remark that yields one.
+fn by_remark(
+    facts: &Facts<'_>,
+    verdict: impl Fn(&NodeReport, &Note) -> Option<Verdict>,
+) -> Verdict {
     let mut remarks = facts.remarks();
     let found = remarks.find_map(|(account, remark)| verdict(account, &remark.note));
     found.unwrap_or(Verdict::Inconclusive)
@@ -280,7 +284,7 @@ fn held_up(facts: &Facts<'_>) -> Verdict {
 
 fn unreachable(facts: &Facts<'_>) -> Verdict {
     let together = facts.accounts.iter().filter(|it| it.from != facts.name);
-    let together = together.map(|account| account.others_hard).max();
+    let together = together.map(|account| account.others_degraded).max();
     let together = together.unwrap_or_default();
     Verdict::Unreachable {
         together,
@@ -324,7 +328,7 @@ fn no_cause(facts: &Facts<'_>) -> Verdict {
     match said_by {
         Some(from) if !has_witness => Verdict::Unconfirmed(from),
         _ if facts.has(Gone) || has_witness => Verdict::Inconclusive,
-        _ if facts.own().is_some_and(Account::is_troubled) => Verdict::PeersFailing,
+        _ if facts.own().is_some_and(NodeReport::is_troubled) => Verdict::PeersFailing,
         _ => Verdict::Healthy,
     }
 }

@@ -1,133 +1,133 @@
-//! The facts about a member's last trouble, made once from what members tell.
+//! Extracts facts about a member's most recent incident from the collected reports.
 //!
-//! [`Facts`] first finds out whether the member is gone, is back, or was never gone, and which remarks belong to that. Then it notes
-//! each [`Fact`] that was seen. It draws no conclusions: [`causes`](super::causes) does that.
+//! [`Facts`] first determines whether the member is down, has recovered, or never failed, and which remarks belong to the
+//! incident. It then records each observed [`Fact`]. Drawing conclusions is left to [`causes`](super::causes).
 
 mod packets;
 
 use std::net::IpAddr;
 
-use super::{Account, Remark};
-use crate::gossip::diagnostics::journal::{Answer, Note};
+use super::{NodeReport, Observation};
+use crate::gossip::diagnostics::journal::{AckPath, Note};
 use crate::model::MemberStatus;
 use crate::serf::snapshot::LastRun;
 
-/// What was seen so long before the latest trouble belongs to it, in milliseconds.
-pub(crate) const SAME_TROUBLE: u32 = 60_000;
-/// Attempts over TCP that are no further apart met the same machine, in milliseconds. Later it may have started.
+/// Observations up to this long before the latest problem belong to the same incident, in milliseconds.
+pub(crate) const INCIDENT_WINDOW: u32 = 60_000;
+/// TCP attempts within this interval saw the host in the same state, in milliseconds. Later, the host may have booted.
 const SAME_ATTEMPT: u32 = 20_000;
-/// Members see the same event so much apart, in milliseconds.
+/// Maximum spread between members' observations of the same event, in milliseconds.
 pub(crate) const SAME_TIME: u32 = 10_000;
-/// A member that gets packets shows within this time after its first one that it is alive, in milliseconds.
+/// A member that can receive packets shows a sign of life within this time of sending its first packet, in milliseconds.
 const SHOWN_WITHIN: u32 = 2000;
-/// What members say of the same time differs by less, in milliseconds, since their answers take different ways.
+/// Tolerance for comparing ages from different reports, which arrive with different latencies, in milliseconds.
 const TOLD_WITHIN: u32 = 1000;
-/// A pause of at least this length explains whatever others saw, in milliseconds.
+/// A stall of at least this length explains anything that other members observed, in milliseconds.
 const LONG_PAUSE: u32 = 2000;
-/// So many probes in a row without an answer, after a return, or that take another way are no chance.
+/// Number of failed or degraded probes that rules out random packet loss.
 const SEVERAL: u32 = 4;
 
-/// Something that was seen of a member's trouble.
+/// An observation about the incident of the subject, the member being diagnosed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fact {
-    /// It does not answer.
+    /// The subject does not respond.
     Gone,
-    /// It had failed, and answers again.
+    /// The subject failed, and responds again.
     Back,
-    /// It has not failed, as far as anybody remembers.
+    /// The subject has not failed, as far as any reporter remembers.
     Present,
 
-    // What outweighs all that follows: the first one that was seen must belong to the cause.
-    /// Nobody answers those that tell.
+    // Dominant facts: the cause must require the first of these that was observed.
+    /// All reporters are isolated.
     TellersAlone,
-    /// It knows nobody else.
+    /// The subject knows no other members.
     NobodyElse,
-    /// An agent at its address has another key or label.
+    /// An agent at the subject's address uses a different encryption key or label.
     OtherKey,
-    /// It left by itself.
+    /// The subject left gracefully.
     Left,
-    /// It was removed by a command.
+    /// The subject was removed by a command.
     Removed,
-    /// Agents at two addresses have its name.
+    /// Agents at two addresses use the subject's name.
     Claimed,
-    /// It has another address.
+    /// The subject changed its address.
     Moved,
-    /// Another member gets its packets.
+    /// Another member receives the subject's packets.
     Mistaken,
-    /// It lives since that began.
+    /// The subject has shown signs of life since its packets began to be misdelivered.
     Alternates,
-    /// Its packets come from another address than its own.
+    /// The subject's packets come from an address other than the advertised address.
     Elsewhere,
-    /// Only members that had trouble with most others too had any with it.
+    /// Only members that stalled, or had trouble with most other members too, had trouble with the subject.
     Accused,
-    /// It says that its machine has booted since.
+    /// The subject reports that its host has rebooted since the incident began.
     Rebooted,
-    /// It says that it has started since.
+    /// The subject reports that it has restarted since the incident began.
     Restarted,
-    /// It says that it was held up for long.
+    /// The subject reports a long stall.
     HeldUp,
 
-    // How connections to it ended, where several did: how far the best one came.
-    /// Its machine refused them.
+    // TCP outcomes. Of several attempts, the most informative counts.
+    /// The host refused the connections.
     Refused,
-    /// Something closed them without an answer.
+    /// The connections were closed without a response.
     Closed,
-    /// Its agent refuses other members.
+    /// The agent rejects other members.
     Refuses,
-    /// They were accepted, and nothing came.
+    /// The connections were accepted, but no data arrived.
     Mute,
-    /// There were none.
+    /// No connection could be established.
     Unconnected,
 
-    // What it says of itself.
-    /// It has run all the time.
+    // Facts from the subject's own report.
+    /// The subject was running throughout.
     Ran,
-    /// Nobody answered it then.
+    /// The subject received no responses at the time.
     Unanswered,
-    /// It was held up for a moment.
+    /// The subject stalled at least briefly.
     Delayed,
-    /// It has no trouble with anybody, while several attempts to reach it fail.
+    /// The subject has no trouble reaching any member, although several attempts to reach the subject failed.
     Content,
 
-    // How packets fared.
-    /// It sends packets, but gets none.
+    // Facts about packet delivery.
+    /// The subject sends packets but receives none.
     Heard,
-    /// It sends packets, but only since a moment ago: it may be coming back.
+    /// The subject has only just resumed sending packets, and may be recovering.
     Waking,
-    /// It is not declared failed yet, and too few probes have tried.
+    /// The subject has not been declared failed yet, and there have been too few probes.
     Early,
-    /// It has been silent for so long that no chance explains it.
+    /// The subject has been silent for too long to be explained by chance.
     LongGone,
-    /// Small ones got lost.
+    /// Small packets were lost.
     SmallLost,
-    /// So many that it was no chance.
+    /// Too many small packets were lost to be explained by chance.
     Often,
-    /// Small ones arrived before or after.
+    /// Small packets arrived before or after the losses.
     SmallArrive,
-    /// Large ones got lost while small ones arrived, or a stream stopped after its small beginning.
+    /// Large packets were lost while small packets arrived, or a stream stalled after connecting.
     LargeLost,
-    /// Several streams stopped so, and all probes were answered in some way.
+    /// Several streams stalled after connecting, although every probe was eventually acked.
     Stuck,
-    /// A probe was not answered at all.
+    /// A probe was never acked.
     Silent,
-    /// Others that are as large arrived.
+    /// Packets as large as the lost packets arrived.
     LargeArrive,
-    /// All took the way through other members.
+    /// All degraded probes were acked through other members.
     Relayed,
-    /// None arrived, while TCP worked.
+    /// No packets arrived, although TCP worked.
     TcpOnly,
     /// Streams could not be opened.
     NoStreams,
-    /// Answers came late.
+    /// Acks arrived late.
     Late,
-    /// Those that did not reach it reached hardly anybody.
+    /// The members that could not reach the subject could reach almost no other members.
     TellersCutOff,
-    /// Most members are gone for all that tell, itself included.
+    /// Every reporter, including the subject, considers most members failed.
     MostGone,
 }
 
-/// The facts that outweigh others, the weightiest first.
-const WEIGHTY: [Fact; 14] = [
+/// The dominant facts, in descending order of precedence.
+const DOMINANT_FACTS: [Fact; 14] = [
     Fact::TellersAlone,
     Fact::NobodyElse,
     Fact::OtherKey,
@@ -144,29 +144,30 @@ const WEIGHTY: [Fact; 14] = [
     Fact::HeldUp,
 ];
 
-/// What is known of a member's last trouble. Times are ages in milliseconds.
+/// The facts about a member's most recent incident. Times are ages in milliseconds.
 pub(super) struct Facts<'a> {
     pub(super) name: &'a str,
-    pub(super) accounts: &'a [Account],
+    pub(super) accounts: &'a [NodeReport],
     seen: u64,
-    /// When it failed the last time.
+    /// When the subject last failed.
     failed: Option<u32>,
-    /// When it was back after that.
+    /// When the subject returned after that failure.
     returned: Option<u32>,
-    /// What belongs to the trouble: from the newest to the oldest age.
+    /// The time window of the incident, as the newest and the oldest age.
     phase: (u32, u32),
 }
 
-/// Whether a member is gone, as far as these accounts tell. One that gives an account itself is there.
-pub(crate) fn is_gone(name: &str, accounts: &[Account]) -> bool {
-    let sees =
-        |account: &&Account| matches!(account.status, MemberStatus::Alive | MemberStatus::Leaving);
+/// Whether at least half of the reporters consider a member down. A member that sent a report itself is not down.
+pub(crate) fn is_gone(name: &str, accounts: &[NodeReport]) -> bool {
+    let sees = |account: &&NodeReport| {
+        matches!(account.status, MemberStatus::Alive | MemberStatus::Leaving)
+    };
     let alive = accounts.iter().filter(sees).count();
     !accounts.iter().any(|account| account.from == name) && 2 * alive <= accounts.len()
 }
 
-/// Whether a member that is not gone does not answer now.
-pub(crate) fn is_silent(name: &str, accounts: &[Account]) -> bool {
+/// Whether a member is currently unresponsive, but not yet considered down.
+pub(crate) fn is_silent(name: &str, accounts: &[NodeReport]) -> bool {
     !is_gone(name, accounts) && Facts::new(name, accounts).has(Fact::Gone)
 }
 
@@ -176,18 +177,18 @@ const fn bit(fact: Fact) -> u64 {
 
 const fn is_life(note: &Note) -> bool {
     match note {
-        Note::Probed(probe) => !matches!(probe.answer, Answer::None),
+        Note::Probed(probe) => !matches!(probe.answer, AckPath::None),
         Note::Direct(_) | Note::Refuted | Note::Returned => true,
         _ => false,
     }
 }
 
 fn is_silence(note: &Note) -> bool {
-    matches!(note, Note::Probed(probe) if probe.answer == Answer::None)
+    matches!(note, Note::Probed(probe) if probe.answer == AckPath::None)
 }
 
 impl<'a> Facts<'a> {
-    pub(super) fn new(name: &'a str, accounts: &'a [Account]) -> Self {
+    pub(super) fn new(name: &'a str, accounts: &'a [NodeReport]) -> Self {
         let mut facts = Self {
             name,
             accounts,
@@ -197,15 +198,15 @@ impl<'a> Facts<'a> {
             phase: (0, u32::MAX),
         };
         facts.find_phase();
-        facts.note_tellers();
+        facts.note_reporters();
         facts.note_places();
-        facts.note_own_word();
+        facts.note_self_report();
         facts.note_connections();
         facts.note_packets();
         facts
     }
 
-    /// Whether this was seen.
+    /// Whether a fact was observed.
     pub(super) const fn has(&self, fact: Fact) -> bool {
         self.seen & bit(fact) != 0
     }
@@ -214,41 +215,43 @@ impl<'a> Facts<'a> {
         self.seen |= if is_seen { bit(fact) } else { 0 };
     }
 
-    /// The fact that outweighs the others.
+    /// The highest-ranking dominant fact that was observed.
     pub(super) fn weightiest(&self) -> Option<Fact> {
-        WEIGHTY.into_iter().find(|fact| self.has(*fact))
+        DOMINANT_FACTS.into_iter().find(|fact| self.has(*fact))
     }
 
-    /// The member's own account.
-    pub(super) fn own(&self) -> Option<&'a Account> {
+    /// The subject's own report.
+    pub(super) fn own(&self) -> Option<&'a NodeReport> {
         self.accounts.iter().find(|it| it.from == self.name)
     }
 
-    fn all_remarks(&self) -> impl Iterator<Item = (&'a Account, &'a Remark)> + use<'a> {
+    fn all_remarks(&self) -> impl Iterator<Item = (&'a NodeReport, &'a Observation)> + use<'a> {
         let accounts = self.accounts.iter();
         accounts.flat_map(|account| account.remarks.iter().map(move |remark| (account, remark)))
     }
 
-    /// What was said of the trouble, with the member that says it.
-    pub(super) fn remarks(&self) -> impl Iterator<Item = (&'a Account, &'a Remark)> + use<'a> {
+    /// The remarks that belong to the incident, each with the report that contains it.
+    pub(super) fn remarks(
+        &self,
+    ) -> impl Iterator<Item = (&'a NodeReport, &'a Observation)> + use<'a> {
         let (newest, oldest) = self.phase;
         self.all_remarks()
             .filter(move |(_, remark)| (newest..=oldest).contains(&remark.last))
     }
 
-    /// The age of the latest such note.
+    /// The age of the latest matching note.
     fn latest(&self, is_it: impl Fn(&Note) -> bool) -> Option<u32> {
         let remarks = self.all_remarks().map(|(_, remark)| remark);
         let remarks = remarks.filter(|remark| is_it(&remark.note));
         remarks.map(|remark| remark.last).min()
     }
 
-    fn count(&self, is_it: impl Fn(&Account, &Remark) -> bool) -> u32 {
+    fn count(&self, is_it: impl Fn(&NodeReport, &Observation) -> bool) -> u32 {
         let remarks = self.remarks().filter(|(by, remark)| is_it(by, remark));
         remarks.fold(0, |sum: u32, (_, remark)| sum.saturating_add(remark.count))
     }
 
-    /// Finds out whether the member is gone, is back or was never gone, and which remarks belong to that.
+    /// Determines whether the subject is down, has recovered or never failed, and sets the time window of the incident.
     fn find_phase(&mut self) {
         let failed = self.latest(|note| matches!(note, Note::Failed(_)));
         let lived = self.latest(is_life).unwrap_or(u32::MAX);
@@ -265,32 +268,32 @@ impl<'a> Facts<'a> {
             self.note(Fact::Early, !is_gone && silences < SEVERAL);
             let end = |note: &Note| matches!(note, Note::Failed(_) | Note::Left | Note::Removed);
             let ended = self.latest(end).unwrap_or_default();
-            self.phase = (0, ended.saturating_add(SAME_TROUBLE));
+            self.phase = (0, ended.saturating_add(INCIDENT_WINDOW));
             self.failed = failed;
-            let is_long = failed.is_some_and(|failed| failed.min(lived) > SAME_TROUBLE);
+            let is_long = failed.is_some_and(|failed| failed.min(lived) > INCIDENT_WINDOW);
             self.note(Fact::LongGone, is_long);
             return self.note(Fact::Gone, true);
         }
         let trouble = self.latest(Note::is_trouble).unwrap_or(u32::MAX);
-        self.phase = (0, trouble.saturating_add(SAME_TROUBLE));
+        self.phase = (0, trouble.saturating_add(INCIDENT_WINDOW));
         let returned = self.all_remarks().map(|(_, remark)| remark);
         let returned = returned.filter(|it| it.note == Note::Returned && Some(it.last) < failed);
         let returned = returned.map(|remark| remark.last).max();
         if let Some((failed, returned)) = failed.zip(returned) {
-            let since = |_: &Account, it: &Remark| {
+            let since = |_: &NodeReport, it: &Observation| {
                 it.last < returned.saturating_sub(SAME_TIME) && matches!(it.note, Note::Probed(_))
             };
             if self.count(since) < SEVERAL {
                 (self.failed, self.returned) = (Some(failed), Some(returned));
                 let newest = returned.saturating_sub(SAME_TIME);
-                self.phase = (newest, failed.saturating_add(SAME_TROUBLE));
+                self.phase = (newest, failed.saturating_add(INCIDENT_WINDOW));
                 return self.note(Fact::Back, true);
             }
         }
         self.note(Fact::Present, true);
     }
 
-    /// When it was first silent, or in any other trouble.
+    /// The age of the first failed probe, suspicion or failure in the incident.
     fn begin(&self) -> Option<u32> {
         let remarks = self.remarks().map(|(_, remark)| remark);
         let trouble = remarks.filter(|it| {
@@ -299,24 +302,24 @@ impl<'a> Facts<'a> {
         trouble.map(|remark| remark.first).max()
     }
 
-    /// The names of the other members for which this holds.
-    pub(super) fn tellers(&self, is_it: impl Fn(&Account) -> bool) -> Vec<String> {
+    /// The names of the matching reporters, excluding the subject.
+    pub(super) fn tellers(&self, is_it: impl Fn(&NodeReport) -> bool) -> Vec<String> {
         let others = self.accounts.iter().filter(|it| it.from != self.name);
         let others = others.filter(|account| is_it(account));
         others.map(|account| account.from.clone()).collect()
     }
 
-    /// Whether this member tried to reach it, and got no proper answer.
-    pub(super) fn is_witness(&self, account: &Account) -> bool {
+    /// Whether a reporter recorded a degraded probe or a failed stream to the subject.
+    pub(super) fn is_witness(&self, account: &NodeReport) -> bool {
         let mut remarks = self.remarks();
         remarks.any(|(by, it)| {
             by.from == account.from && matches!(it.note, Note::Probed(_) | Note::Stream(_))
         })
     }
 
-    /// Whose trouble it may be.
-    fn note_tellers(&mut self) {
-        let is_alone = |account: &Account| account.is_alone_since().is_some();
+    /// Records the facts that suggest that the reporters are at fault.
+    fn note_reporters(&mut self) {
+        let is_alone = |account: &NodeReport| account.is_alone_since().is_some();
         let all_alone = !self.accounts.is_empty() && self.accounts.iter().all(is_alone);
         self.note(Fact::TellersAlone, all_alone);
         let knows_nobody = matches!(self.accounts, [it] if it.from == self.name && it.others == 0);
@@ -334,11 +337,11 @@ impl<'a> Facts<'a> {
         let cut_off = self.tellers(|it| self.is_witness(it) && it.is_cut_off());
         let are_cut_off = !witnesses.is_empty() && witnesses == cut_off;
         self.note(Fact::TellersCutOff, are_cut_off);
-        let most_gone = self.own().is_some() && self.accounts.iter().all(Account::has_lost_most);
+        let most_gone = self.own().is_some() && self.accounts.iter().all(NodeReport::has_lost_most);
         self.note(Fact::MostGone, most_gone);
     }
 
-    /// Where it is, and who else has its name or address.
+    /// Records the facts about departures, address changes, and name or address conflicts.
     fn note_places(&mut self) {
         let is_gone = self.has(Fact::Gone);
         let failed = self.latest(|note| matches!(note, Note::Failed(_)));
@@ -361,13 +364,13 @@ impl<'a> Facts<'a> {
             return;
         }
         let moved = self.latest(|note| matches!(note, Note::Moved(_)));
-        // Old news goes around for some seconds after a move.
+        // Stale claims circulate for a few seconds after a move.
         let claimed = self.remarks().any(|(_, it)| {
             matches!(it.note, Note::Claimed(_))
                 && moved.is_none_or(|moved| moved > it.last.saturating_add(SAME_TIME))
         });
         self.note(Fact::Claimed, claimed);
-        // Others notice a move by probes of the old address.
+        // Other members notice a move by probing the old address.
         let hard = self.latest(|note| matches!(note, Note::Probed(_) | Note::Stream(_)));
         let is_latest = |moved| hard.is_none_or(|age| age.saturating_add(SAME_TIME) >= moved);
         self.note(Fact::Moved, !is_gone && moved.is_some_and(is_latest));
@@ -385,7 +388,7 @@ impl<'a> Facts<'a> {
         }
     }
 
-    /// Where its packets come from while it does not answer, and what that means.
+    /// The source address of the subject's packets while the subject does not ack, and the fact that follows.
     pub(super) fn heard(&self) -> Option<(IpAddr, Fact)> {
         let lived = self.latest(is_life).unwrap_or(u32::MAX);
         self.remarks().find_map(|(account, remark)| {
@@ -399,7 +402,7 @@ impl<'a> Facts<'a> {
             } else if remark.first.min(lived) < SHOWN_WITHIN {
                 Fact::Waking
             } else if lived < remark.last.saturating_add(SHOWN_WITHIN) {
-                // It was silent from then on, so nobody knows whether it got any.
+                // The subject went silent afterwards, so it is unknown whether it received packets.
                 return None;
             } else {
                 Fact::Heard
@@ -408,28 +411,28 @@ impl<'a> Facts<'a> {
         })
     }
 
-    /// What it says of itself.
-    fn note_own_word(&mut self) {
+    /// Facts from the subject's own report.
+    fn note_self_report(&mut self) {
         let Some(own) = self.own() else { return };
         let run = &own.run;
         let begin = self.begin();
         let is_close = |age: u32| age.abs_diff(run.started) <= SAME_TIME;
-        // Its clock stands still while its machine is paused, so it may seem to run for less long than others know it.
+        // The subject's clock stops while its host is suspended, so its uptime alone can be shorter than its membership.
         let is_restart = match (begin, self.returned) {
             (Some(begin), Some(returned)) => {
-                run.started < begin && returned.abs_diff(run.started) <= SAME_TROUBLE
+                run.started < begin && returned.abs_diff(run.started) <= INCIDENT_WINDOW
             }
             (Some(begin), None) => {
                 let trouble = self.latest(Note::is_trouble).unwrap_or(begin);
                 run.started < begin && trouble <= run.started.saturating_add(SAME_TIME)
             }
-            // It may have been so quick that nobody missed it. Then others know it for longer than it runs.
+            // A fast restart may go undetected. Other members have then known the subject for longer than its uptime.
             (None, _) => self.all_remarks().any(|(_, it)| {
                 matches!(it.note, Note::Joined(before) if is_close(it.last)
                     && it.last.saturating_add(before) > run.started.saturating_add(TOLD_WITHIN))
             }),
         };
-        let before = begin.unwrap_or_else(|| run.started.saturating_add(SAME_TROUBLE));
+        let before = begin.unwrap_or_else(|| run.started.saturating_add(INCIDENT_WINDOW));
         let is_reboot = is_restart && run.booted.is_some_and(|booted| booted < before);
         self.note(Fact::Rebooted, is_reboot);
         self.note(Fact::Restarted, is_restart && !is_reboot);
@@ -437,11 +440,12 @@ impl<'a> Facts<'a> {
         let delay = self.delay().unwrap_or_default();
         self.note(Fact::HeldUp, delay >= LONG_PAUSE);
         self.note(Fact::Delayed, delay > 0);
-        let is_unanswered = |(_, it): (&Account, &Remark)| matches!(it.note, Note::Unanswered(_));
+        let is_unanswered =
+            |(_, it): (&NodeReport, &Observation)| matches!(it.note, Note::Unanswered(_));
         self.note(Fact::Unanswered, self.remarks().any(is_unanswered));
     }
 
-    /// For how long it was held up, in milliseconds.
+    /// The length of the subject's longest stall, in milliseconds.
     pub(super) fn delay(&self) -> Option<u32> {
         let delays = self.remarks().filter_map(|(_, remark)| match remark.note {
             Note::Late(millis) => Some(millis),
@@ -450,7 +454,7 @@ impl<'a> Facts<'a> {
         delays.max()
     }
 
-    /// How its last run ended, as it says itself.
+    /// How the subject's previous run ended, according to its own report.
     pub(super) fn last_run(&self) -> LastRun {
         self.own().map_or(LastRun::Unknown, |own| own.run.last)
     }

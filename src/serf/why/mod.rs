@@ -1,20 +1,21 @@
-//! Why a member is in trouble: facts first, then elimination.
+//! Failure diagnosis for `serfling why`: collects evidence from all members, and finds the cause by elimination.
 //!
-//! `serfling why` asks all members with a [`question`]: a ping with a payload, which Serf's own agents acknowledge like any other.
-//! An [`Account`] is the payload of an answer, in MsgPack. It has to fit into a packet, so the latest remark of each kind comes first.
-//! Clocks differ, so times are ages.
+//! The command sends all members a [`question`], which is an internal ping with a payload. Serf agents ack it like any other
+//! ping. A serfling agent responds with an [`NodeReport`]. The response must fit in a packet, so the latest remark of each kind
+//! comes first. Clocks are not synchronized, so all times are ages.
 //!
-//! From the accounts, [`facts`] makes one plain struct. [`causes`] has the table of causes and facts: what must be, and what can't. A cause
-//! with a contradiction is out. If one is left, it is the verdict; if several are, [`words`] say "either A or B", and how to tell them apart.
+//! [`facts`] reduces the reports to a set of facts, and [`causes`] eliminates every cause that the facts contradict. A single
+//! remaining cause is the verdict. If several remain, [`words`] reports "either A or B" and suggests what to check.
 //!
-//! | fact | who knows it |
+//! | evidence | source |
 //! |---|---|
-//! | how packets and connections fared, before the member failed, while it was gone and since it is back | who probed it ([`Note`]s in gossip's journal). A suspicion carries how the connection ended, so all members know that |
-//! | whether the prober had the same trouble with others | the prober |
-//! | when the agent started and its machine booted, how its last run ended, how long it was held up, when nobody answered it | the agent itself ([`Run`]), once it can be asked |
-//! | that it left, was removed, moved, or shares its name or address | all members |
+//! | UDP and TCP results before, during and after the failure | the probing members ([`Note`]s in the gossip journal); suspect messages carry the TCP outcome to all members |
+//! | whether the prober had the same trouble with other members | the prober |
+//! | agent start, host boot, how the previous run ended, stalls and isolation | the agent itself ([`Run`]), once it is reachable |
+//! | leaves, removals, moves, and name or address conflicts | all members |
 //!
-//! What the agent says of itself outweighs what others conclude. Serf's agents tell nothing, so the rest has to do without.
+//! An agent's report about itself takes precedence over what other members infer. Serf agents send no reports, so their
+//! diagnosis relies on the other sources.
 
 mod account;
 pub(crate) mod causes;
@@ -26,7 +27,7 @@ use std::mem::{Discriminant, discriminant};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-pub(crate) use self::account::{Account, Remark, Run};
+pub(crate) use self::account::{NodeReport, Observation, Run};
 use self::causes::{Verdict, judge};
 use super::context::{Action, Context};
 use super::member_list::{Cause, MemberList};
@@ -38,9 +39,9 @@ use crate::util::lossless;
 
 /// The name of the query.
 pub(crate) const PING_QUERY: &str = "_serf_ping";
-/// Most new members say so within this time.
+/// A new member's join intent usually arrives within this time.
 const JOINS_WITHIN: Duration = Duration::from_secs(3);
-/// Bytes of an answer besides its payload: the length field of a long payload is larger than that of an empty one.
+/// Extra bytes to reserve in a response, because a long payload has a longer length prefix than an empty payload.
 const OVERHEAD_BYTES: usize = 8;
 
 /// The query payload that requests diagnostics about the member of this name, or about all failed members if the name is empty.
@@ -68,27 +69,27 @@ fn subject(payload: &[u8]) -> Option<Vec<u8>> {
     is_question(payload).then(|| parts.flatten().copied().collect())
 }
 
-/// What this node remembers of a member, or of itself.
-pub(super) fn account(cx: &Context, members: &MemberList, name: &str) -> Account {
+/// Builds this node's report about a member, or about itself.
+pub(super) fn account(cx: &Context, members: &MemberList, name: &str) -> NodeReport {
     let journal = cx.gossip.journal();
     let member = members.get(name);
-    // Nobody looks for those that have left, so what they send tells most.
+    // Members that left are not probed, so their rejected traffic is the best evidence.
     let left = member.filter(|member| member.status == MemberStatus::Left);
     let is_other = *name != *cx.config.name;
     let is_here = |member: &Member| member.status != MemberStatus::Left;
     let is_counted = is_other && member.is_some_and(is_here);
     let others = members.count().saturating_sub(members.left + 1);
     let others = others.saturating_sub(is_counted.into());
-    // Without any trouble with it, only what is wrong now matters.
-    let (trouble, others_hard) = match journal.latest_hard(name).filter(|_| is_other) {
-        Some(trouble) => (trouble, journal.others_hard(name, trouble)),
+    // If there was no trouble with the member, only the current state matters.
+    let (trouble, others_degraded) = match journal.latest_degraded(name).filter(|_| is_other) {
+        Some(trouble) => (trouble, journal.others_degraded(name, trouble)),
         None => (
             cx.now,
-            journal.others_hard(name, cx.now).max(members.failed),
+            journal.others_degraded(name, cx.now).max(members.failed),
         ),
     };
     let remarks = journal.about(name).rev();
-    let mut remarks: Vec<Remark> = remarks.map(|entry| remark(cx.now, entry)).collect();
+    let mut remarks: Vec<Observation> = remarks.map(|entry| remark(cx.now, entry)).collect();
     let failures = remarks
         .iter()
         .filter(|remark| matches!(remark.note, Note::Failed(_)));
@@ -100,7 +101,7 @@ pub(super) fn account(cx: &Context, members: &MemberList, name: &str) -> Account
         *newer += 1;
         (*newer, remark.last)
     });
-    Account {
+    NodeReport {
         from: cx.config.name.clone(),
         status: member.map_or(MemberStatus::None, |member| member.status),
         addr: match member {
@@ -108,7 +109,7 @@ pub(super) fn account(cx: &Context, members: &MemberList, name: &str) -> Account
             None => cx.gossip.sought_at(name),
         },
         others: u32::try_from(others).unwrap_or(u32::MAX),
-        others_hard: u32::try_from(others_hard).unwrap_or(u32::MAX),
+        others_degraded: u32::try_from(others_degraded).unwrap_or(u32::MAX),
         hears_it: member.and_then(|member| cx.gossip.hears(member.socket_addr())),
         refused: left.map_or(0, |member| refused_from(cx, members, name, member.addr)),
         failures,
@@ -117,7 +118,7 @@ pub(super) fn account(cx: &Context, members: &MemberList, name: &str) -> Account
     }
 }
 
-/// What this node knows of itself, at the time of this trouble and now.
+/// This node's own condition, both now and around the time `trouble`.
 fn run(cx: &Context, members: &MemberList, trouble: Instant) -> Run {
     let own = cx.gossip.journal().about(&cx.config.name);
     let delays = own.filter_map(|entry| match entry.note {
@@ -130,7 +131,7 @@ fn run(cx: &Context, members: &MemberList, trouble: Instant) -> Run {
     let started = age(cx.now, cx.started);
     let machine = cx.config.machine_age.map(|age| age.as_millis());
     let machine = machine.map(|age| u32::try_from(age).unwrap_or(u32::MAX));
-    // Of two members, nobody can tell which one has the trouble.
+    // In a two-node cluster, it is impossible to tell which node is isolated.
     let others = members.count().saturating_sub(members.left + 1);
     let unanswered = cx.gossip.silence(cx.now).filter(|_| others > 1);
     Run {
@@ -143,13 +144,14 @@ fn run(cx: &Context, members: &MemberList, trouble: Instant) -> Run {
     }
 }
 
-/// How long ago something was, in milliseconds.
+/// The time from `at` until `now`, in milliseconds.
 fn age(now: Instant, at: Instant) -> u32 {
     let age = now.saturating_duration_since(at).as_millis();
     u32::try_from(age).unwrap_or(u32::MAX)
 }
 
-/// Number of packets and streams from a member's address that had another key or label, unless another member is there.
+/// Number of packets and streams from a member's IP address with a different encryption key or label; 0 if a live member shares
+/// that address.
 fn refused_from(cx: &Context, members: &MemberList, name: &str, ip: IpAddr) -> u32 {
     let mut refused = 0;
     cx.gossip.refusals().visit(|what, count| {
@@ -167,8 +169,8 @@ fn refused_from(cx: &Context, members: &MemberList, name: &str, ip: IpAddr) -> u
     u32::try_from(refused).unwrap_or(u32::MAX)
 }
 
-/// Answers a ping: with what this node remembers of the member in question, or with its half-broken paths, if it has any.
-/// Serf only acknowledges pings, and ignores such answers. Returns whether there is an answer.
+/// Responds to an internal ping with a diagnostic report, or with this node's broken paths if no report was requested. Serf only
+/// acks pings, and ignores such responses. Returns whether a response is sent.
 pub(super) fn answer_ping(
     cx: &mut Context,
     members: &MemberList,
@@ -186,19 +188,20 @@ pub(super) fn answer_ping(
     };
     let has_answer = answer.is_some();
     if let Some(answer) = answer {
-        cx.act(Action::Answer(query, answer.into()));
+        cx.act(Action::Respond(query, answer.into()));
     }
     has_answer
 }
 
-/// What this node remembers of all members that have failed, and of those that have not come back since it started. If these are many, each node begins with others.
+/// Encodes reports about all failed members and all snapshot nodes that have not rejoined. Each node starts at a different
+/// offset, so that the responses together cover a long list.
 fn accounts_of_failed(cx: &Context, members: &MemberList, room: usize) -> Vec<u8> {
     let failed = members.with_status(MemberStatus::Failed);
     let failed = failed.map(|member| &member.name);
     let failed: Vec<&NodeName> = failed.chain(members.missing(cx.gossip.gone())).collect();
     let mut alive = members.with_status(MemberStatus::Alive);
     let place = alive.position(|member| *member.name == *cx.config.name);
-    // A short account takes up to 200 bytes.
+    // A brief report takes up to 200 bytes.
     let start = place.unwrap_or_default() * (room / 200);
     let all = failed
         .iter()
@@ -209,10 +212,10 @@ fn accounts_of_failed(cx: &Context, members: &MemberList, room: usize) -> Vec<u8
         let account = account(cx, members, &name);
         (name, account)
     });
-    Account::encode_all(all, failed.len(), room)
+    NodeReport::encode_all(all, failed.len(), room)
 }
 
-/// Room for the payload of an answer, in bytes.
+/// The space available for the response payload, in bytes.
 fn room_of_answer(cx: &Context, query: QueryId) -> usize {
     let empty = QueryResponseMessage::new(&cx.config.name, query, 0, &[]);
     let taken = empty.encoded_bytes() + OVERHEAD_BYTES;
@@ -233,7 +236,7 @@ fn describe_broken_paths(cx: &Context, room: usize) -> Option<Vec<u8>> {
     (!text.is_empty()).then(|| text.into_bytes())
 }
 
-/// Why a member is gone or in trouble, as far as this node knows; `None` if it knows nothing.
+/// Diagnoses a member from local evidence alone. Returns `None` if no cause can be identified.
 pub(super) fn own_verdict(cx: &Context, members: &MemberList, name: &str) -> Option<Verdict> {
     let verdict = judge(name, &[account(cx, members, name)]);
     (!matches!(
@@ -243,7 +246,8 @@ pub(super) fn own_verdict(cx: &Context, members: &MemberList, name: &str) -> Opt
     .then_some(verdict)
 }
 
-/// Remembers that a member says so late that it has joined: it was started again, if it runs for less long than it is a member.
+/// Records a join intent from a node that has been a member for a while. If the node's uptime is shorter than its membership, it
+/// has restarted.
 pub(super) fn remember_join(cx: &mut Context, members: &MemberList, name: &str) {
     let status = members.status_since(name);
     let before = status.map_or(0, |status| age(cx.now, status.since));
@@ -252,7 +256,7 @@ pub(super) fn remember_join(cx: &mut Context, members: &MemberList, name: &str) 
     }
 }
 
-/// Remembers a change of a member.
+/// Records a member event in the journal.
 pub(super) fn remember(
     cx: &mut Context,
     members: &MemberList,
@@ -263,7 +267,7 @@ pub(super) fn remember(
     let note = match (kind, cause) {
         (MemberEventKind::Join, _) if cx.gossip.journal().is_gone(name) => Note::Returned,
         (MemberEventKind::Failed, _) => {
-            // The log says why.
+            // The cause is reported in the log.
             let from = members.status_since(name).and_then(|it| it.from);
             Note::Failed(from.map(|from| (&*from).into()))
         }
@@ -274,8 +278,8 @@ pub(super) fn remember(
     cx.gossip.remember(cx.now, name, note);
 }
 
-fn remark(now: Instant, entry: &Entry) -> Remark {
-    Remark {
+fn remark(now: Instant, entry: &Entry) -> Observation {
+    Observation {
         first: age(now, entry.first),
         last: age(now, entry.last),
         count: entry.count,

@@ -1,23 +1,23 @@
-//! Memory that clients and answers share, such as a part of an answer that many clients are sent.
+//! Memory accounting for data shared between clients, such as a response part that is sent to many of them.
 //!
-//! It counts against the memory of all clients once, and only while a client waits for it.
+//! Shared data is charged to the memory budget once, and only while at least one client is waiting for it.
 
 use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Immutable items that several can use.
+/// An immutable, shareable slice with memory accounting.
 #[derive(Debug)]
 pub(crate) struct Counted<T> {
     items: Box<[T]>,
-    /// Their memory, and what is needed besides them.
+    /// Size of the items plus any associated overhead, in bytes.
     bytes: usize,
     uses: AtomicUsize,
-    /// Memory of all such items that are in use, in bytes.
+    /// Total size of all in-use slices that share this counter, in bytes.
     total: Arc<AtomicUsize>,
 }
 
-/// A part of an answer.
+/// A shared part of a response.
 pub(crate) type Part = Arc<Counted<u8>>;
 
 impl<T> Counted<T> {
@@ -40,7 +40,7 @@ impl<T> Deref for Counted<T> {
     }
 }
 
-/// Items in use, because a client waits for them. Their memory counts once.
+/// A guard that marks a slice as in use by a client. The slice is charged once, however many guards exist.
 #[derive(Debug)]
 pub(crate) struct InUse<T>(Arc<Counted<T>>);
 
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_counts_once_and_while_it_is_in_use() {
+    fn shared_memory_is_charged_once_while_in_use() {
         let total = Arc::default();
         let counted = Counted::new(vec![0u16; 100], 5, &total);
         let count = || total.load(Ordering::Relaxed);

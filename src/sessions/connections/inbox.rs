@@ -1,7 +1,7 @@
-//! What clients send: which clients to read from, whose requests can continue, and received bytes that are not processed yet.
+//! The receive side of client connections: read backpressure, request scheduling and buffering of unprocessed input.
 //!
-//! Input is processed in the loop's read buffer. Only an incomplete object or requests that have to wait are copied
-//! here.
+//! Input is normally processed in place in the event loop's read buffer. Only incomplete frames and deferred requests are copied
+//! into a client's inbox.
 
 use std::borrow::Cow;
 use std::time::Instant;
@@ -9,13 +9,13 @@ use std::time::Instant;
 use super::{Access, Connections, OUTBOX_HIGH_WATER_BYTES, Pause, Session, SessionId};
 use crate::util::msgpack::frame::{Scanner, TooLong};
 
-/// Most bytes of further requests that are kept while a client's requests wait.
+/// Maximum bytes of pipelined requests buffered while a client is paused.
 const INBOX_HELD_BYTES_MAX: usize = 64 * 1024;
-/// Longest header or body before handshake and auth are done, in bytes.
+/// Maximum size of a header or body before the handshake and authentication complete, in bytes.
 const HANDSHAKE_BYTES_MAX: usize = 16 * 1024;
 
 impl Connections {
-    /// Size of the outbox in bytes from which a client is not read from.
+    /// Outbox size, in bytes, at which a client's requests stop being processed.
     #[inline]
     fn high_water(&self) -> usize {
         if self.shared.responses() > self.config.memory_bytes_max / 2 {
@@ -25,14 +25,14 @@ impl Connections {
         }
     }
 
-    /// Whether a client's requests can be carried out now, and don't wait for their turn.
+    /// Whether a client's requests can be executed immediately, without going through a scheduling queue.
     pub(crate) fn may_proceed(&self, id: SessionId) -> bool {
         let high_water = self.high_water();
         self.get(id)
             .is_some_and(|session| !session.is_ready && session.may_proceed(high_water))
     }
 
-    /// Whether to read from the client. One whose requests wait for their turn is not read from, so that others come first.
+    /// Whether to read from the client. For fairness, a client that is already in a scheduling queue is not read from.
     pub fn wants_read(&self, id: SessionId) -> bool {
         self.get(id).is_some_and(|session| {
             !session.is_open()
@@ -41,8 +41,8 @@ impl Connections {
         })
     }
 
-    /// A client's input that is to be worked on: `bytes`, after those that have waited. `None` if its requests are no
-    /// longer accepted. [`keep_rest`](Self::keep_rest) ends the work.
+    /// Returns the client's buffered input followed by `bytes`, or `None` if the client no longer accepts requests. Call
+    /// [`keep_rest`](Self::keep_rest) after processing the input.
     pub(crate) fn take_input<'a>(
         &mut self,
         now: Instant,
@@ -59,8 +59,10 @@ impl Connections {
         Some(inbox.into())
     }
 
-    /// Stores the input after the first `used` bytes, which can't be processed yet; `elsewhere` bytes of requests are kept by the protocol. If no more follows and nothing is
-    /// under way, the connection ends instead.
+    /// Buffers the input that remains after the first `used` bytes. `elsewhere` is the number of request bytes that the protocol
+    /// buffers itself.
+    ///
+    /// If the client has reached end of stream and nothing is in progress, closes the connection instead.
     pub(crate) fn keep_rest(
         &mut self,
         id: SessionId,
@@ -81,11 +83,11 @@ impl Connections {
                 }
             };
         }
-        self.count_request(id, elsewhere);
+        self.update_request_memory(id, elsewhere);
     }
 
-    /// Counts the memory of a client's requests that are not complete or wait: its inbox, and so many bytes elsewhere.
-    pub(crate) fn count_request(&mut self, id: SessionId, elsewhere: usize) {
+    /// Updates the memory charged for a client's incomplete or deferred requests: the inbox plus `elsewhere` bytes.
+    pub(crate) fn update_request_memory(&mut self, id: SessionId, elsewhere: usize) {
         if let Some(session) = self.table.get_mut(id) {
             let bytes = session.inbox.capacity() + elsewhere;
             let before = std::mem::replace(&mut session.request_bytes, bytes);
@@ -114,7 +116,7 @@ impl Connections {
         Ok(length)
     }
 
-    /// Handles the end of a client's input. Its earlier requests are still answered.
+    /// Handles end of stream from a client. Requests that were already received still get responses.
     pub(crate) fn handle_eof(&mut self, now: Instant, id: SessionId) {
         self.now = now;
         if let Some(session) = self.get_mut(id) {
@@ -123,12 +125,12 @@ impl Connections {
                 return self.closing.push(id);
             }
             self.finish_after_eof(id);
-            // The client may be closed now if everything was sent before.
+            // The client can be closed now if its outbox is already empty.
             self.mark_dirty(id);
         }
     }
 
-    /// Closes a client whose input has ended, once all its requests are answered.
+    /// Closes a half-closed client once all of its requests have been handled.
     fn finish_after_eof(&mut self, id: SessionId) {
         if let Some(session) = self.get(id)
             && session.eof
@@ -139,7 +141,7 @@ impl Connections {
         }
     }
 
-    /// Ends a client's pause, and continues with its requests.
+    /// Unpauses a client and schedules its remaining requests.
     pub(crate) fn resume(&mut self, id: SessionId) {
         if let Some(session) = self.get_mut(id) {
             session.pause = None;
@@ -154,43 +156,43 @@ impl Connections {
         }
     }
 
-    /// Makes [`next_ready`](Self::next_ready) return the client.
+    /// Queues the client for [`next_ready`](Self::next_ready).
     pub(crate) fn mark_ready(&mut self, id: SessionId) {
         if self.begin_queueing(id) {
             self.ready.push_back(id);
         }
     }
 
-    /// Makes [`next_slow`](Self::next_slow) return the client.
+    /// Queues the client for [`next_slow`](Self::next_slow).
     pub(crate) fn mark_slow(&mut self, id: SessionId) {
         if self.begin_queueing(id) {
             self.slow.push_back(id);
         }
     }
 
-    /// Notes that a client waits in a queue. Returns whether it did not do so before.
+    /// Marks a client as queued. Returns `false` if it was already queued or has disconnected.
     fn begin_queueing(&mut self, id: SessionId) -> bool {
         let session = self.get_mut(id);
         session.is_some_and(|session| !std::mem::replace(&mut session.is_ready, true))
     }
 
-    /// Notes that a client waits no more. Returns whether it is still connected.
+    /// Marks a client as dequeued. Returns whether it is still connected.
     fn end_queueing(&mut self, id: SessionId) -> bool {
         let Some(session) = self.get_mut(id) else {
             return false;
         };
         session.is_ready = false;
-        // After the next write it is read from again.
+        // Reading resumes after the next flush.
         self.mark_dirty(id);
         true
     }
 
-    /// Number of clients with requests to continue.
+    /// Number of clients in the ready queue.
     pub(crate) fn ready_len(&self) -> usize {
         self.ready.len()
     }
 
-    /// Returns the next client with requests to continue.
+    /// Pops the next client from the ready queue.
     pub(crate) fn next_ready(&mut self) -> Option<SessionId> {
         while let Some(id) = self.ready.pop_front() {
             if self.end_queueing(id) {
@@ -200,12 +202,12 @@ impl Connections {
         None
     }
 
-    /// Whether clients wait with requests that may take long.
+    /// Whether any clients are waiting with expensive requests.
     pub(crate) fn has_slow(&self) -> bool {
         !self.slow.is_empty()
     }
 
-    /// Returns the next client whose request may take long.
+    /// Pops the next client with an expensive request.
     pub(crate) fn next_slow(&mut self) -> Option<SessionId> {
         while let Some(id) = self.slow.pop_front() {
             if self.end_queueing(id) {

@@ -1,20 +1,20 @@
-//! Connections: the connected clients of RPC, HTTP and DNS, with their state of handshake and auth, their received bytes and
-//! their outboxes.
+//! The connection table for RPC, HTTP and DNS clients, including their authentication state and their input and output buffers.
 //!
-//! [`Connections`] does not know the meaning of requests or subscriptions. It queues bytes to send in order, schedules
-//! clients that have something to do, and keeps everything that waits within [`Config::memory_bytes_max`]. The owner of
-//! the sockets is lent it to read from clients and to write to them.
+//! [`Connections`] does not interpret requests or subscriptions. It queues output in order, schedules clients that have pending
+//! work, and keeps all buffered data within [`Config::memory_bytes_max`]. The socket layer borrows it to read from and write to
+//! clients.
 //!
-//! Here clients come, stay and go. `inbox` has what they send and when they are read from, `outboxes` what they are sent.
+//! This module handles the connection lifecycle. `inbox` covers the receive side, and `outboxes` covers the send side.
 //!
 //! Invariants:
-//! - Responses are never dropped. Instead, a client is not read from while its outbox exceeds
-//!   [`OUTBOX_HIGH_WATER_BYTES`], or while it is not empty and the responses of all clients take more than half of
-//!   [`Config::memory_bytes_max`]. A long response gets its next part only if there is memory for it.
-//! - Clients that don't read their responses are closed when others need the memory, and after a minute if more is to come.
-//! - A client has a deadline until its handshake and auth are done, and again while its last bytes are being sent. Over
-//!   HTTP it must go on asking or reading.
-//! - Clients that have not shown the key have a small limit of their own, and make way for others.
+//! - Responses are never dropped. Instead, backpressure stops reads from a client while its outbox exceeds
+//!   [`OUTBOX_HIGH_WATER_BYTES`], or while its outbox is nonempty and responses use more than half of
+//!   [`Config::memory_bytes_max`] in total. The next part of a large response is produced only when memory is available.
+//! - A client that does not read its responses is closed when other clients need the memory, or after a minute if more of the
+//!   response is still to come.
+//! - A client has a deadline until it completes the handshake and authentication, and again while its final bytes are being
+//!   flushed. HTTP clients also have an idle timeout.
+//! - Unauthenticated clients have a separate, small limit and are evicted to make way for new connections.
 
 mod counted;
 mod inbox;
@@ -25,7 +25,7 @@ mod session;
 mod spares;
 
 pub(crate) use counted::{Counted, InUse, Part};
-pub use outbox::Gathered;
+pub use outbox::GatherBuffer;
 pub use session::{FAILED_AUTHS_MAX, Flushed, Peer, Service, SessionId};
 
 pub(crate) use session::{Access, Expect, Session};
@@ -38,82 +38,81 @@ use std::time::{Duration, Instant};
 use log::{Level, debug, log, warn};
 
 use self::outbox::Shared;
-use self::session::{Life, Table};
+use self::session::{Lifecycle, Table};
 use super::Config;
 use crate::model::RpcFigures;
 use crate::util::timer_wheel::{TimerKey, TimerWheel};
-use crate::util::work::Share;
+use crate::util::work::TimeSlice;
 
-/// A client with more bytes than this in its outbox is not read from.
+/// Outbox size above which reads from a client are paused.
 pub const OUTBOX_HIGH_WATER_BYTES: usize = 256 * 1024;
-/// How long a connection stays open after the last bytes, so that they can arrive.
+/// How long a connection lingers after the final write, so that the data can reach the client.
 const LINGER: Duration = Duration::from_secs(1);
-/// Longest time that a client of HTTP or DNS may stay without a request, or without taking bytes that wait for it, and longest time to
-/// send any client its last bytes.
+/// How long an HTTP or DNS client may go without sending a request or reading pending output. Also bounds the final flush to any
+/// client.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often HTTP clients are checked for that, and quiet streams are sent a sign of life.
-const PULSE: Duration = Duration::from_secs(15);
-/// Most clients of the metrics page, and of DNS over TCP.
+/// Interval between idle checks, and between heartbeats on idle streams.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
+/// Maximum number of clients for each unauthenticated service: the metrics page and DNS over TCP.
 const PUBLIC_CLIENTS_MAX: usize = 16;
 
-/// The limit of clients is reached.
+/// The client limit has been reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("Too many clients: the limit of {limit} is reached")]
 pub(crate) struct TooManyClients {
     limit: usize,
 }
 
-/// A timer of a client.
+/// A connection timer.
 #[derive(Debug, Clone, Copy)]
 enum Timer {
-    /// Closes it if it is too slow.
+    /// Closes the client if it has timed out.
     Deadline(SessionId),
-    /// Checks whether it takes records.
+    /// Checks whether a lagging subscriber is making progress.
     Pace(SessionId),
-    /// Closes clients that don't read, because others wait for memory.
+    /// Closes stalled clients to free memory for waiting clients.
     Memory,
 }
 
 /// The connected clients.
 pub struct Connections {
     config: Arc<Config>,
-    /// The time of the last call that was given one.
+    /// The most recent time passed in by the caller.
     pub(crate) now: Instant,
     table: Table,
-    /// Clients that have not shown the key, those of the metrics page, and those of DNS.
+    /// Unauthenticated clients in three groups: RPC and HTTP, the metrics page, and DNS.
     ///
-    /// They have small limits of their own, so that silent connections can't keep others out. When one is reached, the
-    /// oldest client goes; an honest one needs only a round trip.
+    /// Each group has its own small limit, so that idle connections cannot lock out other clients. At the limit, the oldest
+    /// connection is evicted. A legitimate client needs only one round trip, so it is unlikely to be the oldest.
     unauthenticated: [BTreeSet<SessionId>; 3],
-    /// Number of clients that are done with handshake and auth.
+    /// Number of clients that have completed the handshake and authentication.
     granted: usize,
     timers: TimerWheel<Timer>,
     shared: Shared,
-    /// Number of subscribers that publishers wait for.
+    /// Number of lagging subscribers that are applying backpressure to publishers.
     behind: usize,
-    /// The cluster has no room for another event, which publishers wait for too.
+    /// Whether the cluster is at capacity for events, which also applies backpressure to publishers.
     cluster_is_full: bool,
-    /// The publishers that wait.
+    /// Publishers paused by backpressure.
     paused_publishers: Vec<SessionId>,
     /// The publisher that was first when they were last resumed.
     first_resumed: Option<SessionId>,
-    /// Clients with responses to send, or to be closed.
+    /// Clients that have responses to flush or need to be closed.
     dirty: VecDeque<SessionId>,
-    /// Clients that had only records to send when they were added here.
+    /// Clients that had only records to flush when they were queued.
     dirty_subscribers: VecDeque<SessionId>,
     ready: VecDeque<SessionId>,
-    /// Clients whose next request may take long.
+    /// Clients whose next request is expensive.
     slow: VecDeque<SessionId>,
     closing: Vec<SessionId>,
-    /// Clients whose responses go on when there is memory, and the timer that makes sure of it.
+    /// Clients waiting for memory to continue a response. `memory_timer` ensures that they eventually get it.
     waiting_for_memory: VecDeque<SessionId>,
     memory_timer: Option<TimerKey>,
-    /// A time in which no client counts as one that does not read.
+    /// A time range in which no client can qualify as stalled, cached to avoid rescanning the table.
     all_read: Option<(Instant, Instant)>,
-    /// Clients whose connections have ended, and whether an operation of theirs is in progress. Their subscriptions and
-    /// operations are to end too.
+    /// Disconnected clients whose subscriptions and operations still need cleanup, each with its pause reason.
     pub(crate) gone: Vec<(SessionId, Option<Pause>)>,
-    /// What is counted of clients, also by others.
+    /// Client counters, which the protocol modules also update.
     pub(crate) counters: RpcFigures,
 }
 
@@ -144,7 +143,7 @@ impl Connections {
         }
     }
 
-    /// Its part of the section `rpc` of `stats`.
+    /// Returns this component's part of the `rpc` section of `stats`.
     pub(crate) fn figures(&self) -> RpcFigures {
         let memory = self.memory();
         RpcFigures {
@@ -180,17 +179,17 @@ impl Connections {
         self.table.iter()
     }
 
-    /// What a client speaks; `None` if it has disconnected.
+    /// Returns the client's protocol, or `None` if it has disconnected.
     pub(crate) fn service(&self, id: SessionId) -> Option<Service> {
         self.get(id).map(|session| session.service)
     }
 
-    /// Whether a client of HTTP or DNS has made no request yet that it may make.
+    /// Whether an HTTP or DNS client has yet to make an authorized request.
     pub(crate) fn is_new(&self, id: SessionId) -> bool {
         self.get(id).is_some_and(|session| session.pulse.is_none())
     }
 
-    /// Adds a client, which has to do the handshake or to show the key.
+    /// Adds a new, unauthenticated client.
     pub(crate) fn accept(&mut self, now: Instant, peer: Peer, service: Service) -> SessionId {
         self.now = now;
         let id = self.table.insert(now, peer, service);
@@ -204,19 +203,19 @@ impl Connections {
         let unauthenticated = &mut self.unauthenticated[first_group(service)];
         unauthenticated.insert(id);
         if unauthenticated.len() > most {
-            self.crowd_out(service);
+            self.evict_unauthenticated(service);
         }
         id
     }
 
-    /// Whether there are fewer than `most` connections, or some that make room for a new one.
+    /// Whether a new connection can be accepted, either because there are fewer than `most` or because one can be evicted.
     pub(crate) fn may_accept(&self, service: Service, most: usize) -> bool {
         let mut groups = self.unauthenticated[first_group(service)..].iter();
         self.count() < most || groups.any(|group| !group.is_empty())
     }
 
-    /// Closes the oldest connection that has not shown the key, to make room for a new one.
-    pub(crate) fn crowd_out(&mut self, service: Service) {
+    /// Evicts the oldest unauthenticated connection to make way for a new one.
+    pub(crate) fn evict_unauthenticated(&mut self, service: Service) {
         let mut groups = self.unauthenticated[first_group(service)..].iter_mut();
         if let Some(oldest) = groups.find_map(BTreeSet::pop_first) {
             self.counters.clients_evicted += 1;
@@ -225,7 +224,7 @@ impl Connections {
         }
     }
 
-    /// Marks a client as done with handshake and auth.
+    /// Marks a client as having completed the handshake and authentication.
     pub(crate) fn grant(&mut self, id: SessionId) -> Result<(), TooManyClients> {
         let limit = self.config.clients_max;
         if self
@@ -248,8 +247,8 @@ impl Connections {
         Ok(())
     }
 
-    /// Lets a client of HTTP or DNS stay, because it has sent a request that it may send. Those of HTTP count as clients;
-    /// one that is refused can try again.
+    /// Records an authorized request from an HTTP or DNS client, which resets its idle timeout. HTTP clients count toward the
+    /// client limit, and a rejected client may retry.
     pub(crate) fn permit(&mut self, id: SessionId) -> Result<(), TooManyClients> {
         if self.service(id) == Some(Service::Http) {
             self.grant(id)?;
@@ -259,16 +258,16 @@ impl Connections {
             session.progress = now;
             if session.pulse.is_none() {
                 session.pulse = Some(b"");
-                self.set_deadline(id, now + PULSE);
+                self.set_deadline(id, now + HEARTBEAT_INTERVAL);
             }
         }
         Ok(())
     }
 
-    /// Lets a client's later requests wait. From now on it must read what it is sent. `pulse` is sent if nothing else was for a
-    /// while.
+    /// Pauses a client's subsequent requests. From now on, the client times out unless it reads its output. `pulse` is sent as a
+    /// heartbeat while the connection is idle.
     pub(crate) fn pause(&mut self, id: SessionId, why: Pause, pulse: &'static [u8]) {
-        let at = self.now + PULSE;
+        let at = self.now + HEARTBEAT_INTERVAL;
         if let Some(session) = self.get_mut(id) {
             session.pause = Some(why);
             session.pulse = Some(pulse);
@@ -278,7 +277,7 @@ impl Connections {
         }
     }
 
-    /// Ends a response that came in parts, and with it the pause, if there was one.
+    /// Completes a multipart response, and resumes the client if the response had paused it.
     pub(crate) fn end_response(&mut self, id: SessionId) {
         self.set_incomplete(id, false);
         if self
@@ -287,7 +286,7 @@ impl Connections {
         {
             return;
         }
-        self.set_feeds(id, false);
+        self.set_has_more_output(id, false);
         if let Some(session) = self.get_mut(id)
             && session.service == Service::Rpc
         {
@@ -297,13 +296,14 @@ impl Connections {
         self.resume(id);
     }
 
-    /// Most memory for everything that waits for clients, in bytes.
+    /// The memory budget for all client buffers, in bytes.
     pub(crate) fn memory_bytes_max(&self) -> usize {
         self.config.memory_bytes_max
     }
 
-    /// Notes whether there is more for a client than its outbox has. Then it is scheduled as soon as it has taken that.
-    pub(crate) fn set_feeds(&mut self, id: SessionId, feeds: bool) {
+    /// Records whether a client has more output to come beyond its outbox. If so, the client is scheduled as soon as the outbox
+    /// drains.
+    pub(crate) fn set_has_more_output(&mut self, id: SessionId, feeds: bool) {
         if let Some(session) = self.get_mut(id) {
             session.feeds = feeds;
             if feeds && session.outbox.sendable() == 0 {
@@ -312,7 +312,7 @@ impl Connections {
         }
     }
 
-    /// Handles the end of a client's connection.
+    /// Removes a client whose connection has closed.
     pub fn handle_gone(&mut self, id: SessionId) {
         self.clear_deadline(id);
         let Some(mut session) = self.table.remove(id) else {
@@ -328,7 +328,7 @@ impl Connections {
             self.unauthenticated[first_group(session.service)].remove(&id);
         }
         if self.table.len() == 0 {
-            // Releases memory after many clients have disconnected.
+            // Release the capacity left over from a large number of clients.
             self.dirty = VecDeque::new();
             self.dirty_subscribers = VecDeque::new();
             self.ready = VecDeque::new();
@@ -340,12 +340,12 @@ impl Connections {
         debug!(client = id.number(); "agent.ipc: Client disconnected: {}", session.peer);
     }
 
-    /// Makes [`poll_close`](Self::poll_close) return the client.
+    /// Queues the client for [`poll_close`](Self::poll_close).
     pub(crate) fn close(&mut self, id: SessionId) {
         self.closing.push(id);
     }
 
-    /// Returns a connection to close at once.
+    /// Returns the next connection that should be closed immediately.
     pub fn poll_close(&mut self) -> Option<SessionId> {
         self.closing.pop()
     }
@@ -353,27 +353,27 @@ impl Connections {
     /// Closes the connection once its outbox is empty.
     pub(crate) fn finish(&mut self, id: SessionId) {
         if let Some(session) = self.get_mut(id).filter(|session| session.is_open()) {
-            session.life = Life::Finishing;
+            session.life = Lifecycle::Finishing;
             (session.inbox, session.scanner) = (Vec::new(), None);
-            self.count_request(id, 0);
+            self.update_request_memory(id, 0);
             self.mark_dirty(id);
             self.set_deadline(id, self.now + IDLE_TIMEOUT);
         }
     }
 
-    /// What to do with a connection once its outbox is empty.
+    /// Returns what to do with a connection whose outbox has drained.
     pub fn handle_flushed(&mut self, id: SessionId) -> Flushed {
         let Some(session) = self.get_mut(id) else {
             return Flushed::Close;
         };
         match session.life {
-            Life::Finishing | Life::Lingering if session.eof => Flushed::Close,
-            Life::Finishing => {
-                session.life = Life::Lingering;
+            Lifecycle::Finishing | Lifecycle::Lingering if session.eof => Flushed::Close,
+            Lifecycle::Finishing => {
+                session.life = Lifecycle::Lingering;
                 self.set_deadline(id, self.now + LINGER);
                 Flushed::EndOurSide
             }
-            Life::Open | Life::Lingering => Flushed::Keep,
+            Lifecycle::Open | Lifecycle::Lingering => Flushed::Keep,
         }
     }
 
@@ -391,16 +391,18 @@ impl Connections {
         }
     }
 
-    /// Handles the timers that are due, within this share, and releases unused memory.
-    pub(crate) fn handle_timeout(&mut self, now: Instant, mut share: Share) {
+    /// Fires expired timers until the time slice ends, and releases pooled memory.
+    pub(crate) fn handle_timeout(&mut self, now: Instant, mut share: TimeSlice) {
         self.now = now;
         self.shared.free_spares();
-        // The remaining ones stay due.
+        // Timers left over when the time slice ends remain due.
         while let Some(timer) = self.timers.pop_expired(now) {
             match timer {
                 Timer::Pace(id) => self.check_pace(id),
-                Timer::Memory => self.make_memory(),
-                Timer::Deadline(id) if self.goes_on(id) => self.set_deadline(id, now + PULSE),
+                Timer::Memory => self.reclaim_memory(),
+                Timer::Deadline(id) if self.survives_deadline(id) => {
+                    self.set_deadline(id, now + HEARTBEAT_INTERVAL)
+                }
                 Timer::Deadline(id) => self.closing.push(id),
             }
             if share.is_over() {
@@ -410,8 +412,8 @@ impl Connections {
         self.resume_publishers();
     }
 
-    /// Whether a client may stay at its deadline. A quiet stream is sent a sign of life.
-    fn goes_on(&mut self, id: SessionId) -> bool {
+    /// Decides whether a client stays connected when its deadline fires. Sends a heartbeat on idle streams.
+    fn survives_deadline(&mut self, id: SessionId) -> bool {
         let Some(session) = self.get(id).filter(|session| session.is_open()) else {
             return false;
         };
@@ -438,7 +440,7 @@ impl Connections {
     }
 }
 
-/// The level of a log line about a client. Those of other services than RPC come and go often.
+/// Returns the log level for messages about a client. Non-RPC clients connect frequently, so they are logged at debug level.
 const fn level(service: Service, of_rpc: Level) -> Level {
     match service {
         Service::Rpc => of_rpc,
@@ -446,8 +448,8 @@ const fn level(service: Service, of_rpc: Level) -> Level {
     }
 }
 
-/// The first group of [unauthenticated clients](Connections::unauthenticated) that makes room for clients of a service. Those of the
-/// metrics page make room for all others, but not the other way round.
+/// Returns the first group of [unauthenticated clients](Connections::unauthenticated) that a new client of `service` may evict.
+/// A service can evict clients from its own group and later groups, but never from earlier groups.
 const fn first_group(service: Service) -> usize {
     match service {
         Service::Rpc | Service::Http => 0,

@@ -1,14 +1,14 @@
-//! Outboxes: what waits to be sent to each client.
+//! Per-client output queues.
 //!
-//! An outbox is one FIFO queue, so responses and records never interleave. It contains the client's own bytes, which
-//! are its responses, [parts](super::counted) of responses that others get too, and [runs](super::records) of shared records.
-//! The next bytes for the socket are borrowed from where they are stored, or assembled in a buffer of the caller. Only if
-//! the socket takes part of a record, the rest is copied, so that the record itself can be dropped.
+//! An outbox is a single FIFO queue, so responses and records never interleave. It holds three kinds of data: response bytes
+//! owned by the client, response [parts](super::counted) shared with other clients, and [runs](super::records) of shared
+//! records. Data for the next write is either borrowed in place or gathered into a buffer supplied by the caller. When the
+//! socket accepts only part of a record, the remainder is copied into the outbox so that the shared record can be dropped.
 //!
-//! A long response comes in parts, each of which is made when those before are sent. Its place in the queue stays open until
-//! then ([`Gap`]), and what was queued later waits behind it.
+//! A large response is produced incrementally, each part after the previous parts have been sent. A [`Gap`] holds the response's
+//! position in the queue until then, and anything queued later waits behind the gap.
 //!
-//! An empty outbox uses no heap memory: queues and buffers go back to what all outboxes [share](Shared).
+//! An empty outbox owns no heap memory: its queue and buffer return to a [shared pool](Shared).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,34 +16,34 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::counted::{InUse, Part};
 use super::records::{RecordLog, Run};
-use super::spares::Spares;
+use super::spares::BufferPool;
 
-/// Most bytes assembled at once. The last record may exceed it. Sent bytes at the front of a buffer are removed once there are this many
-/// and they make up half of it.
+/// Maximum bytes gathered for one write, although the last record may overshoot. Also the compaction threshold: sent bytes are
+/// removed from the front of a buffer once they reach this size and make up half of the buffer.
 const GATHERED_BYTES: usize = 64 * 1024;
-/// Smallest number of bytes assembled at once, for sockets that take little at a time. Bytes that a socket does not
-/// take were copied in vain.
+/// Minimum gather size. Less is gathered for sockets that accept little per write, because copying bytes that the socket rejects
+/// is wasted work.
 const GATHERED_BYTES_MIN: usize = 4 * 1024;
-/// A part of a response with at least this many bytes is sent alone, without copying it.
+/// Response parts of at least this size are written on their own, without copying.
 const BORROWED_BYTES_MIN: usize = 16 * 1024;
-/// Capacity for this many items is kept in a queue.
+/// Capacity retained when a queue shrinks.
 const ITEMS_KEPT: usize = 8;
 
-/// Size of a reference to records in a queue, in bytes.
+/// Size of one queue item, which is the cost of a reference to records, in bytes.
 pub(super) const REFERENCE_BYTES: usize = size_of::<Item>();
 
-/// Memory used, in bytes.
+/// Memory usage by category, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Memory {
-    /// Responses, and the rests of partly sent records.
+    /// Responses and the remainders of partially sent records.
     pub(crate) responses: usize,
     /// References to records and responses.
     pub(crate) references: usize,
-    /// The records.
+    /// Shared records.
     pub(crate) records: usize,
-    /// Requests that are not complete, or wait.
+    /// Incomplete or deferred requests.
     pub(super) requests: usize,
-    /// Unused buffers and queues.
+    /// Pooled buffers and queues.
     spare: usize,
 }
 
@@ -53,52 +53,52 @@ impl Memory {
     }
 }
 
-/// An item of the queue.
+/// An entry in an outbox's queue.
 #[derive(Debug)]
 enum Item {
-    /// This many bytes of the client's own.
+    /// This many response bytes from the outbox's own buffer.
     Own(usize),
-    /// The same, if they are the rest of a record.
+    /// Like `Own`, but the bytes are the remainder of a partially sent record.
     Rest(usize),
-    /// A part of a response, of which this many bytes are sent.
+    /// A shared response part, and the number of its bytes already sent.
     Part(InUse<u8>, usize),
     Records(Run),
 }
 
-/// The place of a response that is not complete.
+/// The queue position reserved for the rest of an incomplete response.
 #[derive(Debug, Clone, Copy)]
 struct Gap {
-    /// Number of items before it.
+    /// Number of items before the gap.
     at: usize,
-    /// Number of bytes behind it, which can't be sent yet.
+    /// Number of bytes queued behind the gap, which cannot be sent yet.
     behind: usize,
 }
 
-/// A buffer for assembling the next bytes. Clients that get the same records share the result.
+/// A scratch buffer for gathering the next write. Clients that receive the same records reuse its contents.
 #[derive(Debug, Default)]
-pub struct Gathered {
+pub struct GatherBuffer {
     bytes: Vec<u8>,
-    /// The run that the bytes were assembled from, if it is a single one.
+    /// The run that the buffer was filled from, if the contents are exactly one run.
     of: Option<Run>,
-    /// Most bytes to assemble when it was filled. A client with a higher limit assembles them again.
+    /// The size limit in effect when the buffer was filled. A client with a higher limit refills the buffer.
     room: usize,
 }
 
-/// What waits to be sent to a client.
+/// The output queued for one client.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox(Option<Box<Queue>>);
 
-/// The content of an outbox that is not empty.
+/// The contents of a nonempty outbox.
 #[derive(Debug, Default)]
 struct Queue {
     items: VecDeque<Item>,
-    /// The client's own bytes. The first `sent` of them are sent.
+    /// Bytes owned by this outbox, of which the first `sent` have been written.
     own: Vec<u8>,
     sent: usize,
-    /// Number of bytes to send.
+    /// Total number of unsent bytes.
     length: usize,
     gap: Option<Gap>,
-    /// Number of bytes that the socket took last.
+    /// Number of bytes that the socket accepted in the last write.
     taken: usize,
 }
 
@@ -109,7 +109,7 @@ impl Queue {
         self.length - self.gap.map_or(0, |gap| gap.behind)
     }
 
-    /// Adds something of a response: in the gap if there is one, and at the end otherwise.
+    /// Adds response data at the gap, or at the end of the queue if there is no gap.
     fn insert(&mut self, item: Item) {
         match &mut self.gap {
             None => self.items.push_back(item),
@@ -120,7 +120,7 @@ impl Queue {
         }
     }
 
-    /// The last item of the responses, to which more can be added.
+    /// Returns the item before the insertion point for response data, so that it can be extended.
     #[inline]
     fn last(&mut self) -> Option<&mut Item> {
         match self.gap {
@@ -149,7 +149,7 @@ impl Queue {
         }
     }
 
-    /// Number of bytes to assemble at once: about as many as the socket takes.
+    /// Number of bytes to gather for the next write, based on how much the socket last accepted.
     fn room(&self) -> usize {
         match self.taken {
             0 => GATHERED_BYTES,
@@ -198,8 +198,8 @@ impl Queue {
         }
     }
 
-    /// Removes the first `count` bytes of a run, which are not all of it. The rest of a partly sent record becomes the
-    /// client's own.
+    /// Consumes the first `count` bytes of a run, where `count` is less than the run's length. The remainder of a partially sent
+    /// record is copied into the outbox's own buffer.
     fn consume_records(&mut self, mut run: Run, mut count: usize, log: &mut RecordLog) {
         let (first, mut rest) = (run.first, Vec::new());
         while count > 0 {
@@ -221,7 +221,7 @@ impl Queue {
         }
     }
 
-    /// Assembles the next bytes.
+    /// Gathers the next bytes to write into `out`.
     fn gather(&self, log: &RecordLog, out: &mut Vec<u8>) {
         out.clear();
         let room = self.room();
@@ -236,7 +236,7 @@ impl Queue {
                     out.extend(next.iter().take(room - out.len()));
                     own = rest;
                 }
-                // The next one can be borrowed then.
+                // Copy the whole part, so that the next part can be borrowed.
                 Item::Part(part, sent) => {
                     out.extend_from_slice(part.get(*sent..).unwrap_or_default());
                 }
@@ -247,17 +247,17 @@ impl Queue {
 }
 
 impl Outbox {
-    /// Number of bytes that wait.
+    /// Number of queued bytes.
     pub(crate) fn len(&self) -> usize {
         self.0.as_ref().map_or(0, |queue| queue.length)
     }
 
-    /// Number of bytes that can be sent now: those before a response that is not complete.
+    /// Number of bytes that can be sent now, which excludes anything queued behind an incomplete response.
     pub(super) fn sendable(&self) -> usize {
         self.0.as_ref().map_or(0, |queue| queue.sendable())
     }
 
-    /// Whether a response waits to be taken, or to be completed.
+    /// Whether the outbox holds an unsent or incomplete response.
     pub(super) fn has_response(&self) -> bool {
         let is_response = |item: &Item| matches!(item, Item::Own(_) | Item::Part(..));
         self.0
@@ -265,7 +265,7 @@ impl Outbox {
             .is_some_and(|queue| queue.gap.is_some() || queue.items.iter().any(is_response))
     }
 
-    /// Memory used, without the records themselves.
+    /// Returns the outbox's memory usage, excluding shared records.
     pub(crate) fn memory(&self) -> Memory {
         let memory = |queue: &Queue| Memory {
             responses: queue.own.capacity(),
@@ -275,7 +275,7 @@ impl Outbox {
         self.0.as_deref().map_or_else(Memory::default, memory)
     }
 
-    /// Changes the queue, and updates the memory of all outboxes.
+    /// Applies `change` to the queue and updates the shared memory accounting.
     fn change<R>(
         &mut self,
         shared: &mut Shared,
@@ -294,7 +294,7 @@ impl Outbox {
         }
         let is_empty = |queue: &mut Box<Queue>| queue.length == 0 && queue.gap.is_none();
         if let Some(mut queue) = self.0.take_if(is_empty) {
-            // The next client to use this queue may have a faster socket.
+            // Reset the write size estimate, because the next client to use this queue may be faster.
             queue.taken = 0;
             shared.give_queue(queue);
         }
@@ -304,7 +304,7 @@ impl Outbox {
         result
     }
 
-    /// Appends bytes of the client's own.
+    /// Appends bytes to the outbox's own buffer.
     pub(super) fn append<R>(
         &mut self,
         shared: &mut Shared,
@@ -327,7 +327,7 @@ impl Outbox {
         })
     }
 
-    /// Appends a part of a response.
+    /// Appends a shared response part.
     pub(super) fn append_part(&mut self, shared: &mut Shared, part: &Part) {
         self.change(shared, |queue, _| {
             queue.length += part.len();
@@ -337,7 +337,7 @@ impl Outbox {
         });
     }
 
-    /// Sets whether the response that is appended now has more parts to come. Then records wait behind it.
+    /// Sets whether the current response has more parts to come. If so, new records queue behind it.
     pub(super) fn set_incomplete(&mut self, shared: &mut Shared, is_incomplete: bool) {
         self.change(shared, |queue, _| {
             queue.gap = match queue.gap {
@@ -351,7 +351,7 @@ impl Outbox {
         });
     }
 
-    /// Appends records, which are [held](RecordLog::hold) for it.
+    /// Appends a run of records, which must already be [held](RecordLog::hold) for this outbox.
     pub(super) fn push(&mut self, shared: &mut Shared, run: Run) {
         self.change(shared, |queue, _| {
             queue.length += run.bytes;
@@ -369,9 +369,13 @@ impl Outbox {
         });
     }
 
-    /// The next bytes, borrowed from where they are stored or assembled in `gathered`. They are empty only if there is
-    /// nothing to send.
-    pub(super) fn pending<'a>(&'a self, log: &RecordLog, gathered: &'a mut Gathered) -> &'a [u8] {
+    /// Returns the next bytes to write, either borrowed in place or gathered into `gathered`. The result is empty only if there
+    /// is nothing to send.
+    pub(super) fn pending<'a>(
+        &'a self,
+        log: &RecordLog,
+        gathered: &'a mut GatherBuffer,
+    ) -> &'a [u8] {
         let Some(queue) = &self.0 else { return &[] };
         let items = queue.sendable_items();
         let is_alone = items == 1;
@@ -394,20 +398,21 @@ impl Outbox {
         &gathered.bytes
     }
 
-    /// Removes the first `count` bytes, which are sent.
+    /// Removes the first `count` bytes after they have been written.
     pub(super) fn consume(&mut self, shared: &mut Shared, count: usize) {
         self.change(shared, |queue, shared| {
             queue.consume(count, &mut shared.log);
         });
     }
 
-    /// Drops all that waits.
+    /// Discards all queued output.
     pub(super) fn clear(&mut self, shared: &mut Shared) {
         self.set_incomplete(shared, false);
         self.consume(shared, usize::MAX);
     }
 
-    /// Drops references to all records before this one, and reports the Seq and number of each run of them.
+    /// Drops references to all records numbered below `kept`. Calls `lost` with the `Seq` and the number of dropped records for
+    /// each affected run.
     pub(super) fn forget_before(
         &mut self,
         shared: &mut Shared,
@@ -449,24 +454,24 @@ impl Outbox {
     }
 }
 
-/// Larger buffers, in bytes, are freed. A response with a thousand members is well below this; for that size, having
-/// the system map, clear and unmap memory for each response takes longer than copying it.
+/// Buffers larger than this many bytes are freed instead of pooled. A response with 1,000 members is well below the limit. At
+/// that size, mapping, zeroing and unmapping memory for each response would take longer than copying the data.
 const BUFFER_BYTES_EACH_MAX: usize = 512 * 1024;
-/// Queues with room for more items are freed.
+/// Queues with a larger capacity are freed instead of pooled.
 const QUEUE_ITEMS_MAX: usize = 32;
 
-/// What all outboxes share: the log of records, and unused buffers and queues, so that sending to thousands of clients
-/// needs no allocation.
+/// State shared by all outboxes: the record log, and pools of buffers and queues that make fan-out to thousands of clients
+/// allocation-free.
 #[derive(Debug, Default)]
 pub(super) struct Shared {
     pub(super) log: RecordLog,
-    buffers: Spares<Vec<u8>>,
-    queues: Spares<Box<Queue>>,
-    /// Memory of all outboxes.
+    buffers: BufferPool<Vec<u8>>,
+    queues: BufferPool<Box<Queue>>,
+    /// Total memory usage of all outboxes.
     pub(super) taken: Memory,
-    /// Memory of the [parts](super::counted) that wait for clients, in bytes.
+    /// Size of the [parts](super::counted) queued for clients, in bytes.
     pub(super) parts: Arc<AtomicUsize>,
-    /// Memory of the lists of members that answers are made from, in bytes.
+    /// Size of the member list snapshots that responses are being built from, in bytes.
     pub(super) lists: Arc<AtomicUsize>,
 }
 
@@ -487,14 +492,14 @@ impl Shared {
         }
     }
 
-    /// Memory of all responses that wait to be sent, or are being made.
+    /// Memory used by all queued or in-progress responses, in bytes.
     #[inline]
     pub(super) fn responses(&self) -> usize {
         let made = self.parts.load(Ordering::Relaxed);
         self.taken.responses + made + self.lists.load(Ordering::Relaxed)
     }
 
-    /// Memory of everything that waits to be sent.
+    /// Returns the total memory usage of client buffers.
     pub(super) fn memory(&self) -> Memory {
         Memory {
             responses: self.responses(),
@@ -504,10 +509,10 @@ impl Shared {
         }
     }
 
-    /// Frees all that is unused.
+    /// Frees all pooled buffers and queues.
     pub(super) fn free_spares(&mut self) {
         (self.buffers, self.queues) = Default::default();
-        self.log.spares = Spares::default();
+        self.log.spares = BufferPool::default();
     }
 }
 

@@ -1,10 +1,10 @@
-//! What clients are sent: which clients to write to, how much may wait, and which publishers wait for slow subscribers.
+//! The send side of client connections: write scheduling, memory limits and backpressure on publishers.
 //!
-//! If a client sends events faster than a subscriber can read them, the subscriber's outbox fills up and it loses
-//! records, even though it reads as fast as it can. While a subscriber is [behind](behind_bytes) *and reads*, clients
-//! that send events therefore have to wait. A subscriber that reads nothing, or less than [`PROGRESS_BYTES_MIN`] within
-//! [`PATIENCE`], is stalled: publishers don't wait for it until it has caught up. A slow subscriber can thus delay
-//! publishers by one [`PATIENCE`], or slow them down to the rate at which it reads, which has that minimum.
+//! If a client publishes events faster than a subscriber can read them, the subscriber's outbox overflows and loses records even
+//! though the subscriber is reading at full speed. Publishers are therefore paused while a subscriber is [behind](behind_bytes)
+//! *and still reading*. A subscriber that reads less than [`PROGRESS_BYTES_MIN`] within [`STALL_TIMEOUT`] is considered stalled, and
+//! applies no backpressure until it has caught up. At worst, a slow subscriber can delay publishers by one [`STALL_TIMEOUT`] period
+//! or throttle them to that minimum rate.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,28 +14,30 @@ use std::time::Duration;
 use log::debug;
 
 use super::counted::{Counted, Part};
-use super::outbox::{Gathered, Memory, REFERENCE_BYTES};
+use super::outbox::{GatherBuffer, Memory, REFERENCE_BYTES};
 use super::records::Stamp;
 use super::session::{Pace, RequestId};
 use super::{Connections, OUTBOX_HIGH_WATER_BYTES, Pause, SessionId, Timer};
 use crate::util::sort;
 use crate::wire::encode::{push_error_header, push_header};
 
-/// How long a subscriber that is behind can go without progress before it is stalled.
-const PATIENCE: Duration = Duration::from_millis(500);
-/// Memory of a request that a client has to complete when others need it, in bytes. The largest event takes less.
+/// How long a lagging subscriber may go without progress before it is considered stalled.
+const STALL_TIMEOUT: Duration = Duration::from_millis(500);
+/// A client that stalls with more than this many request bytes buffered is closed when other clients need the memory. The
+/// largest event is smaller than this.
 const LONG_REQUEST_BYTES: usize = 16 * 1024;
-/// Reading fewer bytes than this within [`PATIENCE`] is not progress.
+/// Minimum number of bytes that a subscriber must read within [`STALL_TIMEOUT`] to count as making progress.
 const PROGRESS_BYTES_MIN: usize = 32 * 1024;
 
-/// A subscriber with more bytes than this in its outbox is behind. There must be room for what comes before publishers wait.
+/// Outbox size above which a subscriber is behind. The threshold leaves headroom for the records that arrive before publishers
+/// are paused.
 #[inline]
 fn behind_bytes(outbox_bytes_max: usize) -> usize {
     (outbox_bytes_max / 4).min(512 * 1024)
 }
 
 impl Connections {
-    /// Makes [`poll_dirty`](Self::poll_dirty) return the client.
+    /// Queues the client for [`poll_dirty`](Self::poll_dirty).
     pub(super) fn mark_dirty(&mut self, id: SessionId) {
         if let Some(session) = self.get_mut(id)
             && !session.is_dirty
@@ -45,8 +47,8 @@ impl Connections {
         }
     }
 
-    /// Returns a client with bytes to send or to be closed. Those with responses come first, in the order in which they
-    /// were added.
+    /// Returns the next client that needs to be flushed or closed. Clients with responses take priority and are returned in FIFO
+    /// order.
     pub fn poll_dirty(&mut self) -> Option<SessionId> {
         loop {
             let next = self.dirty.pop_front();
@@ -58,7 +60,7 @@ impl Connections {
         }
     }
 
-    /// Whether there are clients to write to, to close or to forget.
+    /// Whether any clients need to be flushed, closed or cleaned up.
     pub fn has_unsent(&self) -> bool {
         !self.dirty.is_empty()
             || !self.dirty_subscribers.is_empty()
@@ -66,14 +68,14 @@ impl Connections {
             || !self.gone.is_empty()
     }
 
-    /// Whether data wait for a client, or are being made for it.
+    /// Whether any client has queued output or a response in progress.
     pub fn has_waiting(&self) -> bool {
         let mut sessions = self.iter();
         sessions
             .any(|(_, session)| session.outbox.len() > 0 || session.pause == Some(Pause::Response))
     }
 
-    /// Appends bytes to a client's outbox. `None` if it has disconnected.
+    /// Appends bytes to a client's outbox. Returns `None` if the client has disconnected.
     pub(crate) fn append<R>(
         &mut self,
         id: SessionId,
@@ -102,7 +104,7 @@ impl Connections {
         });
     }
 
-    /// Queues a part of a response, of which more may come.
+    /// Queues one part of a response.
     pub(crate) fn append_part(&mut self, id: SessionId, part: &Part) {
         self.mark_dirty(id);
         if let Some(session) = self.table.get_mut(id) {
@@ -113,7 +115,7 @@ impl Connections {
         }
     }
 
-    /// Sets whether the client's last response has more parts to come. Until then records wait behind it.
+    /// Sets whether the client's latest response has more parts to come. Records queue behind the response until it is complete.
     pub(crate) fn set_incomplete(&mut self, id: SessionId, is_incomplete: bool) {
         if let Some(session) = self.table.get_mut(id) {
             session
@@ -122,29 +124,29 @@ impl Connections {
         }
     }
 
-    /// Makes bytes a part of responses, which several clients can be sent.
+    /// Wraps `bytes` as a response part that can be sent to multiple clients.
     pub(crate) fn share_part(&self, bytes: Vec<u8>) -> Part {
         Counted::new(bytes, 0, &self.shared.parts)
     }
 
-    /// Makes a list one that several responses are made from. Making them takes so many bytes besides.
+    /// Wraps a list that multiple responses are built from. `besides` is the additional memory needed to build them, in bytes.
     pub(crate) fn share_list<T>(&self, items: Vec<T>, besides: usize) -> Arc<Counted<T>> {
         Counted::new(items, besides, &self.shared.lists)
     }
 
-    /// Stores a record that is to be [delivered](Self::deliver). `query_id_at` is the position of a query's ID, which
-    /// differs between clients; one byte stands for it.
+    /// Stores a record to be [delivered](Self::deliver). For a query, `query_id_at` is the offset of a one-byte placeholder for
+    /// the query ID, which differs between clients.
     pub(crate) fn add_record(&mut self, body: &[u8], query_id_at: Option<usize>) {
         self.shared.log.add(body, query_id_at);
     }
 
-    /// Number of records that are to be delivered.
+    /// Number of records awaiting delivery.
     pub(crate) const fn undelivered(&self) -> u32 {
         self.shared.log.fresh()
     }
 
-    /// Queues the new records for a client, as many as its outbox has room for, and returns their number. `None` if it
-    /// has disconnected. Call [`end_delivery`](Self::end_delivery) after the last client.
+    /// Queues as many of the new records as fit in a client's outbox. Returns the number queued, or `None` if the client has
+    /// disconnected. Call [`end_delivery`](Self::end_delivery) after the last client.
     #[inline]
     pub(crate) fn deliver(&mut self, to: RequestId, query: Option<u64>) -> Option<u32> {
         let id = to.session;
@@ -160,16 +162,18 @@ impl Connections {
             }
         }
         if session.outbox.len() > behind_bytes(most) && session.pace == Pace::KeepsUp {
-            let timer = self.timers.insert(self.now + PATIENCE, Timer::Pace(id));
+            let timer = self
+                .timers
+                .insert(self.now + STALL_TIMEOUT, Timer::Pace(id));
             session.pace = Pace::Behind { timer, taken: 0 };
             self.behind += 1;
         }
         Some(run.count)
     }
 
-    /// Drops the new records that no client got.
+    /// Completes a delivery, dropping any new records that no client received.
     pub(crate) fn end_delivery(&mut self) {
-        self.shared.log.hand_over();
+        self.shared.log.finish_fan_out();
     }
 
     /// Number of bytes that can be sent to a client now.
@@ -177,16 +181,16 @@ impl Connections {
         self.get(id).map_or(0, |session| session.outbox.sendable())
     }
 
-    /// The next bytes to send to a client, borrowed from where they are stored or assembled in `gathered`. They may be
-    /// only a part, but are empty only if there is nothing to send.
-    pub fn pending<'a>(&'a self, id: SessionId, gathered: &'a mut Gathered) -> &'a [u8] {
+    /// Returns the next bytes to write to a client, either borrowed in place or gathered into `gathered`. The result may be a
+    /// prefix of the pending output, but is empty only if there is nothing to send.
+    pub fn pending<'a>(&'a self, id: SessionId, gathered: &'a mut GatherBuffer) -> &'a [u8] {
         let session = self.get(id);
         session.map_or(&[], |session| {
             session.outbox.pending(&self.shared.log, gathered)
         })
     }
 
-    /// Removes bytes that were sent. If that makes room, the client's next requests continue.
+    /// Removes bytes that have been written, and resumes the client's requests if its outbox has drained far enough.
     pub fn handle_sent(&mut self, id: SessionId, count: usize) {
         let Some(session) = self.table.get_mut(id) else {
             return;
@@ -202,19 +206,18 @@ impl Connections {
         }
     }
 
-    /// Notes whether the cluster has room for another event.
-    pub(crate) fn note_room(&mut self, has_room: bool) {
+    /// Records whether the cluster has capacity for another event.
+    pub(crate) fn set_cluster_has_capacity(&mut self, has_room: bool) {
         self.cluster_is_full = !has_room;
         self.resume_publishers();
     }
 
-    /// Whether publishers wait for the cluster.
-    pub(crate) const fn waits_for_room(&self) -> bool {
+    /// Whether the cluster is applying backpressure to publishers.
+    pub(crate) const fn awaits_cluster_capacity(&self) -> bool {
         self.cluster_is_full
     }
 
-    /// Makes a client's next event wait if slow subscribers have to catch up first, or the cluster has no room. Returns whether it
-    /// must.
+    /// Pauses a publisher if a subscriber is behind or the cluster is at capacity. Returns whether the publisher was paused.
     #[inline]
     pub(crate) fn must_wait(&mut self, publisher: SessionId) -> bool {
         let must_wait = self.behind > 0 || self.cluster_is_full;
@@ -242,7 +245,7 @@ impl Connections {
         }
     }
 
-    /// Notes that a subscriber has `count` bytes less to receive.
+    /// Updates a subscriber's pace after it has read `count` bytes.
     fn handle_taken(&mut self, id: SessionId, count: usize) {
         let Some(session) = self.table.get_mut(id) else {
             return;
@@ -256,7 +259,7 @@ impl Connections {
         self.resume_publishers();
     }
 
-    /// Ends the wait for a subscriber that has caught up or disconnected.
+    /// Stops applying backpressure for a subscriber that has caught up or disconnected.
     pub(super) fn end_wait(&mut self, pace: Pace) {
         if let Pace::Behind { timer, .. } = pace {
             self.timers.cancel(timer);
@@ -264,14 +267,16 @@ impl Connections {
         }
     }
 
-    /// Checks a subscriber that has been behind for a while: has it made progress?
+    /// Marks a lagging subscriber as stalled unless it has made progress since the last check.
     pub(super) fn check_pace(&mut self, id: SessionId) {
         let Some(session) = self.table.get_mut(id) else {
             return;
         };
         match &mut session.pace {
             Pace::Behind { timer, taken } if *taken >= PROGRESS_BYTES_MIN => {
-                *timer = self.timers.insert(self.now + PATIENCE, Timer::Pace(id));
+                *timer = self
+                    .timers
+                    .insert(self.now + STALL_TIMEOUT, Timer::Pace(id));
                 *taken = 0;
             }
             pace @ Pace::Behind { .. } => {
@@ -282,40 +287,40 @@ impl Connections {
         }
     }
 
-    /// Whether this many more bytes may wait for a client, for which others are gathered outside its outbox.
+    /// Whether `more` additional bytes can be queued for a client that already has `gathered` bytes buffered outside its outbox.
     pub(crate) fn has_room(&self, id: SessionId, gathered: usize, more: usize) -> bool {
         self.pending_bytes(id) + gathered + more <= self.config.outbox_bytes_max
             && self.memory().total() + more <= self.config.memory_bytes_max
     }
 
-    /// Counts data that are gathered for a client outside its outbox: their size before and now, in bytes.
+    /// Accounts for data buffered outside a client's outbox, whose size has changed from `before` to `now` bytes.
     pub(crate) const fn count_gathered(&mut self, before: usize, now: usize) {
         let taken = &mut self.shared.taken;
         taken.responses = taken.responses + now - before;
     }
 
-    /// Memory of everything that waits to be sent.
+    /// Returns the total memory usage of client buffers.
     pub(crate) fn memory(&self) -> Memory {
         self.shared.memory()
     }
 
-    /// Whether there is memory for another part of a response. There always is for one.
+    /// Whether there is memory for another response part. One part is always allowed, which guarantees progress.
     pub(crate) fn has_memory_for_part(&self, bytes: usize) -> bool {
         self.shared.parts.load(Ordering::Relaxed) == 0 || self.has_memory(bytes)
     }
 
-    /// Whether there is memory for another list that responses are made from. There always is for one.
+    /// Whether there is memory for another list snapshot. One snapshot is always allowed, which guarantees progress.
     pub(crate) fn has_memory_for_list(&self, bytes: usize) -> bool {
         self.shared.lists.load(Ordering::Relaxed) == 0 || self.has_memory(bytes)
     }
 
-    /// Whether responses may take this much more. A quarter of the memory is for records.
+    /// Whether responses may grow by `bytes`. A quarter of the memory budget is reserved for records.
     fn has_memory(&self, bytes: usize) -> bool {
         let most = self.config.memory_bytes_max;
         self.shared.responses() + bytes <= most - most / 4
     }
 
-    /// Lets a client wait until there is more memory. Clients that don't read are closed for it.
+    /// Pauses a client until memory is available. Stalled clients are closed if necessary to free some.
     pub(crate) fn wait_for_memory(&mut self, id: SessionId) {
         if let Some(session) = self.get_mut(id)
             && !session.waits_for_memory
@@ -325,11 +330,11 @@ impl Connections {
             self.waiting_for_memory.push_back(id);
         }
         if self.memory_timer.is_none() {
-            self.memory_timer = Some(self.timers.insert(self.now + PATIENCE, Timer::Memory));
+            self.memory_timer = Some(self.timers.insert(self.now + STALL_TIMEOUT, Timer::Memory));
         }
     }
 
-    /// Continues with one of the clients that wait for memory, if there is some.
+    /// Resumes one of the clients waiting for memory, if any memory is available.
     pub(crate) fn resume_with_memory(&mut self) {
         if !self.waiting_for_memory.is_empty()
             && self.has_memory(0)
@@ -344,8 +349,8 @@ impl Connections {
         }
     }
 
-    /// Makes memory for the clients that have waited for it.
-    pub(super) fn make_memory(&mut self) {
+    /// Closes stalled clients, then resumes all clients that are waiting for memory.
+    pub(super) fn reclaim_memory(&mut self) {
         self.memory_timer = None;
         let most = self.config.memory_bytes_max;
         self.close_stalled(|memory| memory.responses <= most / 2);
@@ -362,19 +367,25 @@ impl Connections {
         }
     }
 
-    /// Closes clients that don't read their responses, or don't complete a long request, until the memory is `enough`: those
-    /// without progress for longest first. If everything takes twice the memory that it may take, they are given no time.
+    /// Closes stalled clients until memory usage satisfies `enough`, starting with the client that has been stalled longest.
+    ///
+    /// A client is stalled if it is not reading its responses or not completing a large request. The grace period is skipped
+    /// once usage exceeds twice the memory budget.
     pub(crate) fn close_stalled(&mut self, enough: impl Fn(Memory) -> bool) {
         self.shared.free_spares();
         let now = self.now;
         let is_urgent = self.memory().total() > 2 * self.config.memory_bytes_max;
-        let patience = if is_urgent { Duration::ZERO } else { PATIENCE };
+        let patience = if is_urgent {
+            Duration::ZERO
+        } else {
+            STALL_TIMEOUT
+        };
         let is_known = |(since, until)| now == since || !is_urgent && (since..until).contains(&now);
         if enough(self.memory()) || self.all_read.is_some_and(is_known) {
             return;
         }
         let holding = self.table.iter().filter(|(_, session)| {
-            // What was not offered to its socket yet says nothing about the client.
+            // Output that has not been offered to the socket yet is no evidence of a stall.
             let has_response =
                 !session.is_dirty && session.outbox.sendable() > 0 && session.outbox.has_response();
             session.progress < now && (has_response || session.request_bytes > LONG_REQUEST_BYTES)
@@ -383,8 +394,8 @@ impl Connections {
             .map(|(id, session)| (session.progress + patience, id))
             .collect();
         sort::by(&mut holding, Ord::cmp);
-        // This visits all clients, so not too often.
-        let mut next = now + PATIENCE / 8;
+        // Rate-limit this scan, because it visits every client.
+        let mut next = now + STALL_TIMEOUT / 8;
         for (due, id) in holding {
             if due > now {
                 next = next.max(due);
@@ -397,7 +408,7 @@ impl Connections {
                 debug!(client = id.number(); "agent.ipc: Closing {}: the client is stalled and the memory limit is reached", session.peer);
                 session.outbox.clear(&mut self.shared);
                 session.inbox = Vec::new();
-                self.count_request(id, 0);
+                self.update_request_memory(id, 0);
                 self.counters.clients_evicted += 1;
                 self.closing.push(id);
             }
@@ -405,8 +416,8 @@ impl Connections {
         self.all_read = Some((now, next));
     }
 
-    /// Drops the oldest records until everything takes less than `most` bytes, or until records and references to them
-    /// take at most `records_most`. Returns what each subscription loses.
+    /// Evicts the oldest records until total usage is at most `most` bytes, or until records and their references use at most
+    /// `records_most` bytes. Returns the number of records that each subscription lost.
     pub(crate) fn make_room(&mut self, most: usize, records_most: usize) -> Vec<(RequestId, u32)> {
         let mut lost = Vec::new();
         loop {
@@ -428,7 +439,7 @@ impl Connections {
         }
     }
 
-    /// Notes that a client has less to receive, because records were dropped.
+    /// Updates a client's state after records were evicted from its outbox.
     pub(crate) fn handle_lost(&mut self, id: SessionId) {
         self.handle_taken(id, 0);
         if self.pending_bytes(id) == 0 {

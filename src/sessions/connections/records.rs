@@ -1,44 +1,44 @@
-//! The log of records: what is sent to subscribers, stored once for all of them.
+//! The record log: a shared, reference-counted log of the messages sent to subscribers.
 //!
-//! A record is an event of a stream, a log line of a monitor, or an answer to a query for the client that asked it. It
-//! is encoded once and appended to the log. A subscriber's [outbox](super::outbox) holds [`Run`]s, which refer to
-//! consecutive records and add the Seq, and the IDs if they are queries. A delivery therefore costs one reference, and
-//! consecutive records share one: a client that reads nothing uses some hundred bytes, however much was queued for it.
+//! A record is a stream event, a monitor's log line, or a query response for the client that issued the query. Each record is
+//! encoded once and appended to the log. A subscriber's [outbox](super::outbox) holds [`Run`]s, which reference consecutive
+//! records and supply the per-subscriber `Seq` and query IDs. A delivery therefore costs at most one reference, and consecutive
+//! records share a reference. A client that never reads uses a few hundred bytes of its own, however much is queued for it.
 //!
-//! A record is dropped with the last reference to it, or when the server needs memory: then the oldest are dropped
-//! first, and clients that had not reached them lose them ([`RecordLog::oldest_kept`]).
+//! A record is dropped along with its last reference. Under memory pressure the oldest records are evicted first, and clients
+//! that have not reached them lose them ([`RecordLog::oldest_kept`]).
 //!
-//! The newest records are *fresh* while subscribers are found for them. Several are handed over at once if they have the
-//! same subscribers, so that a burst costs each subscriber one reference.
+//! New records are *fresh* while they are being fanned out. Records with the same subscribers are delivered as a batch, so a
+//! burst costs each subscriber a single reference.
 //!
 //! Invariants:
-//! - `holders` of a record is the number of outboxes whose runs refer to it, plus one while it is fresh. No run refers to
-//!   a dropped record.
-//! - The runs of an outbox are sorted by record number and don't overlap.
+//! - A record's `holders` is the number of outboxes whose runs reference it, plus one while it is fresh. No run references a
+//!   dropped record.
+//! - The runs in an outbox are sorted by record number and do not overlap.
 
 use std::collections::VecDeque;
 
-use super::spares::Spares;
+use super::spares::BufferPool;
 use crate::wire::encode::{header_bytes, push_header, push_uint, uint_bytes};
 
-/// Longer records, in bytes, leave nothing for the next ones.
+/// Record buffers larger than this many bytes are freed instead of pooled.
 const SPARE_BYTES_EACH_MAX: usize = 1024;
-/// Room for this many records stays with an empty log.
+/// Maximum capacity retained by an empty log, in records.
 const RECORDS_KEPT: usize = 1024;
 
-/// What differs in a record between subscribers.
+/// The per-subscriber fields of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Stamp {
-    /// Seq of the request that subscribed.
+    /// `Seq` of the subscribing request.
     pub(super) seq: u64,
-    /// The ID by which the client can answer a query; `None` for other records.
+    /// The ID that the client uses to respond to a query, or `None` for other records.
     pub(super) query: Option<u64>,
 }
 
-/// Consecutive records for one subscription of a client. IDs of queries are consecutive too.
+/// A range of consecutive records for one subscription. Query IDs within a run are consecutive too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Run {
-    /// Number of the first record.
+    /// Sequence number of the first record.
     pub(super) first: u64,
     pub(super) count: u32,
     /// Stamp of the first record.
@@ -48,7 +48,7 @@ pub(super) struct Run {
 }
 
 impl Run {
-    /// Adds the next record if it continues this run. Returns whether it does.
+    /// Appends `next` if it directly continues this run. Returns whether the runs were merged.
     pub(super) fn extend(&mut self, next: &Self) -> bool {
         let count = u64::from(self.count);
         let follows = next.first == self.first + count
@@ -73,13 +73,13 @@ impl Run {
 #[derive(Debug)]
 struct Record {
     body: Vec<u8>,
-    /// Position of a query's ID, for which one byte stands in the body.
+    /// Offset of the one-byte placeholder for a query's ID in the body.
     query_id_at: Option<u32>,
     holders: u32,
 }
 
 impl Record {
-    /// Its length for a subscriber, in bytes.
+    /// Returns the encoded length of the record for a subscriber, in bytes.
     fn length(&self, stamp: Stamp) -> usize {
         let bytes = header_bytes(stamp.seq) + self.body.len();
         stamp.query.map_or(bytes, |id| bytes - 1 + uint_bytes(id))
@@ -99,29 +99,29 @@ impl Record {
     }
 }
 
-/// The newest records, for which subscribers are being found.
+/// The batch of new records that is currently being fanned out.
 #[derive(Debug, Clone, Copy, Default)]
 struct Fresh {
     count: u32,
-    /// Total length of their bodies, in bytes.
+    /// Total length of the record bodies, in bytes.
     bytes: usize,
-    /// Number of outboxes that refer to all of them.
+    /// Number of outboxes that reference the entire batch.
     holders: u32,
 }
 
-/// The log of records.
+/// The shared log of records.
 #[derive(Debug, Default)]
 pub(super) struct RecordLog {
     records: VecDeque<Record>,
-    /// Number of the first record in `records`.
+    /// Sequence number of the first record in `records`.
     first: u64,
     fresh: Fresh,
-    /// Memory of all bodies, in bytes.
+    /// Total capacity of all record bodies, in bytes.
     bytes: usize,
-    /// Number of records with holders.
+    /// Number of records that are still referenced.
     held: usize,
-    /// Memory of dropped records.
-    pub(super) spares: Spares<Vec<u8>>,
+    /// Pool of buffers from dropped records.
+    pub(super) spares: BufferPool<Vec<u8>>,
 }
 
 impl RecordLog {
@@ -130,12 +130,12 @@ impl RecordLog {
         self.bytes + self.records.len() * size_of::<Record>()
     }
 
-    /// Number of the oldest record.
+    /// Sequence number of the oldest record.
     pub(super) const fn oldest(&self) -> u64 {
         self.first
     }
 
-    /// Number of records that wait to be sent.
+    /// Number of records waiting to be sent.
     pub(super) const fn held(&self) -> usize {
         self.held
     }
@@ -152,7 +152,7 @@ impl RecordLog {
         self.bytes += kept.capacity();
         self.records.push_back(Record {
             body: kept,
-            // Bodies are far shorter than 4 GiB, because messages from the network are.
+            // Bodies derive from network messages, which are far smaller than 4 GiB.
             query_id_at: query_id_at.map(|at| at as u32),
             holders: 1,
         });
@@ -161,7 +161,7 @@ impl RecordLog {
         self.fresh.bytes += body.len();
     }
 
-    /// Takes hold of the fresh records for an outbox, as many as fit into `room` bytes.
+    /// References as many fresh records as fit in `room` bytes on behalf of an outbox.
     pub(super) fn hold(&mut self, stamp: Stamp, room: usize) -> Run {
         let Fresh { count, bytes, .. } = self.fresh;
         let from = self.records.len() - count as usize;
@@ -171,7 +171,7 @@ impl RecordLog {
             stamp,
             bytes: count as usize * header_bytes(stamp.seq) + bytes,
         };
-        // A query is published alone.
+        // A query is never batched with other records.
         run.bytes += stamp.query.map_or(0, |id| uint_bytes(id) - 1);
         if run.bytes <= room {
             self.fresh.holders += 1;
@@ -190,8 +190,8 @@ impl RecordLog {
         run
     }
 
-    /// Ends the search for subscribers of the fresh records. Those without holders are dropped.
-    pub(super) fn hand_over(&mut self) {
+    /// Completes the fan-out of the fresh records, dropping any that have no holders.
+    pub(super) fn finish_fan_out(&mut self) {
         let Fresh { count, holders, .. } = std::mem::take(&mut self.fresh);
         let from = self.records.len() - count as usize;
         for record in self.records.range_mut(from..) {
@@ -210,7 +210,7 @@ impl RecordLog {
         (number - self.first) as usize
     }
 
-    /// Removes an outbox from the holders of these records.
+    /// Releases one outbox's reference to each of `count` records, starting at `first`.
     pub(super) fn release(&mut self, first: u64, count: u32) {
         let from = self.at(first);
         for record in self.records.range_mut(from..from + count as usize) {
@@ -253,8 +253,8 @@ impl RecordLog {
         record.map_or(0, |record| record.length(run.stamp))
     }
 
-    /// The oldest record to keep if this many bytes are to be freed. `reference_bytes` are freed with each reference to
-    /// a record. The newest record is always kept.
+    /// Returns the oldest record that can be kept while freeing `bytes`. Each dropped reference frees another `reference_bytes`.
+    /// The newest record is always kept.
     pub(super) fn oldest_kept(&self, bytes: usize, reference_bytes: usize) -> u64 {
         let (mut kept, mut freed) = (self.first, 0);
         let newest = self.records.len().saturating_sub(1);

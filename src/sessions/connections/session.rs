@@ -1,4 +1,4 @@
-//! The state of each client's connection, and the table of all.
+//! Per-connection state and the session table.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -12,11 +12,11 @@ use crate::util::msgpack::frame::Scanner;
 use crate::util::timer_wheel::TimerKey;
 use crate::wire::rpc::Command;
 
-/// The connection is closed after this many wrong auth keys.
+/// Number of failed authentication attempts after which the connection is closed.
 pub const FAILED_AUTHS_MAX: u8 = 16;
 
-/// Identifies a client while it is connected. The ID of a disconnected client is never mistaken for another's. Older clients
-/// have lower IDs.
+/// Identifies a connected client. IDs are generational, so a stale ID never refers to another client. Older clients have lower
+/// IDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct SessionId {
     generation: u32,
@@ -24,30 +24,30 @@ pub struct SessionId {
 }
 
 impl SessionId {
-    /// The ID for a slot of the table; `generation` counts the clients that used the slot.
+    /// Creates the ID for a table slot. `generation` distinguishes successive clients in the same slot.
     pub(crate) fn new(slot: usize, generation: u32) -> Self {
         // The process runs out of file descriptors far below this.
         let slot = u32::try_from(slot).unwrap_or(u32::MAX);
         Self { slot, generation }
     }
 
-    /// Index in the table, which is small and unique among connected clients.
+    /// Returns the table index, which is small and unique among connected clients.
     pub(crate) const fn slot(self) -> usize {
         self.slot as usize
     }
 
-    /// The ID as one number, for log lines.
+    /// Returns the ID as a single integer, for logging.
     #[must_use]
     pub const fn number(self) -> u64 {
         ((self.generation as u64) << 32) | self.slot as u64
     }
 }
 
-/// A client's request: what is sent for it has its number, also records of a subscription.
+/// Identifies a client's request. Responses and subscription records carry the request's sequence number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct RequestId {
     pub(crate) session: SessionId,
-    /// Its Seq.
+    /// The request's `Seq`.
     pub(crate) seq: u64,
 }
 
@@ -70,7 +70,7 @@ impl fmt::Display for Peer {
     }
 }
 
-/// What a listener offers, and its clients speak.
+/// The protocol that a listener serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(not(feature = "internals"), non_exhaustive)]
 pub enum Service {
@@ -78,24 +78,24 @@ pub enum Service {
     Rpc,
     /// The HTTP API.
     Http,
-    /// The metrics page over HTTP, without a key.
+    /// The metrics page over HTTP, without authentication.
     Metrics,
-    /// Names of members over DNS, without a key.
+    /// Member lookups over DNS, without authentication.
     Dns,
 }
 
-/// What the client sends next.
+/// The frame expected next from a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Expect {
     /// The header of a request.
     Header,
     /// The body of this request.
     Body { command: Command, seq: u64 },
-    /// The body of a request that was already answered. Some clients don't send it.
+    /// The body of a request that has already received its response. Some clients omit this body.
     SkippedBody,
 }
 
-/// Why a client's requests wait.
+/// The reason a client's requests are paused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Pause {
     /// An operation is in progress.
@@ -104,22 +104,22 @@ pub(crate) enum Pause {
     Query,
     /// Its next event waits for slow subscribers, or for room in the cluster.
     BackPressure,
-    /// Its next response needs memory that others take.
+    /// The next response is waiting for memory.
     Memory,
-    /// It is being sent a response in parts.
+    /// A multipart response is being sent.
     Response,
-    /// It waits over HTTP until members change.
+    /// An HTTP blocking query is waiting for a membership change.
     Change,
-    /// It only receives from now on.
+    /// The connection has become a receive-only stream.
     Stream,
 }
 
-/// Progress of handshake and auth.
+/// A client's progress through the handshake and authentication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Access {
-    /// The handshake is to come.
+    /// Waiting for the handshake.
     AwaitHandshake,
-    /// Authentication is to come.
+    /// Waiting for authentication.
     AwaitAuth,
     /// All commands are allowed.
     Granted,
@@ -127,32 +127,32 @@ pub(crate) enum Access {
 
 /// Whether the connection is open or closing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Life {
+pub(super) enum Lifecycle {
     Open,
     /// No more requests are accepted. The connection is closed once the outbox is empty.
     Finishing,
-    /// Everything is sent, and the client has not closed its side yet.
+    /// All output has been sent, but the client has not closed its side yet.
     Lingering,
 }
 
-/// Whether a subscriber takes records as fast as they are queued for it.
+/// Whether a subscriber is keeping up with its records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Pace {
     KeepsUp,
-    /// Behind but reading: publishers wait.
+    /// Behind but still reading, so publishers are paused.
     Behind {
         timer: TimerKey,
         /// Bytes sent since the timer was set.
         taken: usize,
     },
-    /// Behind and not reading: publishers don't wait.
+    /// Behind and not reading, so publishers are not paused.
     Stalled,
 }
 
-/// What to do with a connection once its outbox is empty.
+/// What to do with a connection once its outbox has drained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Flushed {
-    /// Nothing.
+    /// Keep the connection open.
     Keep,
     /// Shut down the sending side, and wait until the client closes its own.
     EndOurSide,
@@ -168,61 +168,60 @@ pub(crate) struct Session {
     pub(crate) peer: Peer,
     pub(crate) access: Access,
     pub(crate) expect: Expect,
-    /// Why requests wait until the client is [released](super::Connections::release).
+    /// The reason the client's requests are paused, if they are.
     pub(crate) pause: Option<Pause>,
-    pub(super) life: Life,
+    pub(super) life: Lifecycle,
     /// The client has closed its sending side.
     pub(super) eof: bool,
-    /// Number of wrong auth keys.
+    /// Number of failed authentication attempts.
     pub(crate) failed_auths: u8,
-    /// Whether the client understands what Serf's agents do not send.
+    /// Whether the client supports serfling's protocol extensions.
     pub(crate) is_extended: bool,
-    /// Whether it gets the log.
+    /// Whether the client is monitoring the log.
     pub(crate) has_monitor: bool,
-    /// Number of records that it has lost because it does not read.
+    /// Number of records dropped because the client fell behind.
     pub(crate) lost: u64,
-    /// Whether it is in a queue of clients with bytes to send.
+    /// Whether the client is in a flush queue.
     pub(super) is_dirty: bool,
-    /// Whether it is in one of the queues of clients with requests to continue.
+    /// Whether the client is in the ready queue or the slow queue.
     pub(super) is_ready: bool,
-    /// Whether there is more to send to it once its outbox is empty.
+    /// Whether more output will be produced once the outbox drains.
     pub(super) feeds: bool,
-    /// Whether it waits for memory.
+    /// Whether the client is waiting for memory.
     pub(super) waits_for_memory: bool,
-    /// Closes the client if it is too slow.
+    /// Timer that closes the client if it times out.
     pub(super) deadline: Option<TimerKey>,
-    /// Over HTTP, what to send if nothing else was sent for a while; `None` before the first request.
+    /// The heartbeat to send while the connection is idle. For HTTP and DNS, `None` until the first request.
     pub(super) pulse: Option<&'static [u8]>,
-    /// When it last sent a request, took bytes, or was sent the first of those that wait.
+    /// When the client last sent a request, read output, or had output queued into an empty outbox.
     pub(super) progress: Instant,
     pub(super) pace: Pace,
-    /// Memory of requests that are not complete or wait, in bytes.
+    /// Memory used by incomplete or deferred requests, in bytes.
     pub(super) request_bytes: usize,
-    /// Received bytes that are not processed yet. The first one is the start of an object.
+    /// Unprocessed input, which always starts at a frame boundary.
     pub(super) inbox: Vec<u8>,
-    /// Progress of the search for the end of the first object, if that is incomplete.
+    /// Framing state, if the first frame is incomplete.
     pub(crate) scanner: Option<Scanner>,
     pub(crate) outbox: Outbox,
 }
 
 impl Session {
     pub(super) fn is_open(&self) -> bool {
-        self.life == Life::Open
+        self.life == Lifecycle::Open
     }
 
-    /// Whether the client can be scheduled. One that has closed its sending side is included, because it is to be
-    /// closed after its last response.
+    /// Whether the client has pending work. This includes a half-closed client, which must be closed after its last response.
     pub(super) fn has_more(&self) -> bool {
         !self.inbox.is_empty() || self.eof || self.feeds
     }
 
-    /// Whether requests can be carried out now.
+    /// Whether requests can be executed now.
     pub(super) fn may_proceed(&self, outbox_high_water: usize) -> bool {
         self.is_open() && self.pause.is_none() && self.outbox.len() < outbox_high_water
     }
 }
 
-/// The table of sessions by ID. IDs are not reused, so that of a closed session finds nothing.
+/// Sessions indexed by ID. IDs are not reused, so looking up a closed session finds nothing.
 #[derive(Debug, Default)]
 pub(super) struct Table {
     sessions: Slab<Session>,
@@ -243,7 +242,7 @@ impl Table {
             access: Access::AwaitHandshake,
             expect: Expect::Header,
             pause: None,
-            life: Life::Open,
+            life: Lifecycle::Open,
             eof: false,
             failed_auths: 0,
             is_extended: false,
@@ -279,7 +278,7 @@ impl Table {
         self.get(id)?;
         let session = self.sessions.remove(id.slot());
         if self.sessions.is_empty() {
-            // Releases memory after many clients have disconnected.
+            // Release the capacity left over from a large number of clients.
             self.sessions = Slab::new();
         }
         Some(session)

@@ -1,18 +1,18 @@
-//! Unused buffers and queues, which are kept for the next client that needs one.
+//! Object pools for buffers and queues.
 
-/// Most memory for unused objects of a kind, in bytes: enough for some thousand subscribers. Making them again in every turn costs
-/// more than copying the data.
+/// Maximum size of each pool, in bytes, which is enough for a few thousand subscribers. Reallocating these objects in every
+/// event loop iteration would cost more than copying the data.
 pub(super) const SPARE_BYTES_MAX: usize = 1024 * 1024;
 
-/// Unused objects of one kind.
+/// A size-limited pool of reusable objects.
 #[derive(Debug)]
-pub(super) struct Spares<T> {
-    /// With the memory of each, in bytes.
+pub(super) struct BufferPool<T> {
+    /// Pooled objects, each with its size in bytes.
     pub(super) spare: Vec<(T, usize)>,
     pub(super) bytes: usize,
 }
 
-impl<T> Default for Spares<T> {
+impl<T> Default for BufferPool<T> {
     fn default() -> Self {
         Self {
             spare: Vec::new(),
@@ -21,7 +21,7 @@ impl<T> Default for Spares<T> {
     }
 }
 
-impl<T: Default> Spares<T> {
+impl<T: Default> BufferPool<T> {
     pub(super) fn take(&mut self) -> T {
         let Some((taken, bytes)) = self.spare.pop() else {
             return T::default();
@@ -30,7 +30,7 @@ impl<T: Default> Spares<T> {
         taken
     }
 
-    /// Keeps an object, unless there are too many.
+    /// Returns an object to the pool, or drops it if the pool is full.
     pub(super) fn give(&mut self, given: T, bytes: usize) {
         if self.bytes + bytes <= SPARE_BYTES_MAX {
             self.bytes += bytes;

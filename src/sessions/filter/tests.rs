@@ -33,7 +33,7 @@ fn anchored_regex_matches_whole_texts_only() {
     assert!(matches(&MembersFilteredRequest::default()));
     assert!(matches(&by_name("web-.")) && !matches(&by_name("web")));
     assert!(matches(&by_role("web.*")) && !matches(&by_role("web")));
-    // Serf anchors only the ends of the alternation, and would match this.
+    // Serf anchors only the first and last alternative, and would match this.
     assert!(!matches(&by_role("web|api")));
     assert!(matches(&by_role("api|webserver")));
 }

@@ -1,4 +1,4 @@
-//! Selects members, has the parts written, and keeps them for others that ask the same.
+//! The member list cache: filters members, encodes parts on demand and reuses them for identical requests.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,33 +12,33 @@ use crate::model::Member;
 use crate::sessions::connections::{Connections, Counted, InUse, Part};
 use crate::sessions::filter::{FilterError, MemberFilter};
 use crate::util::expression::PROGRAM_BYTES_MAX;
-use crate::util::work::Share;
+use crate::util::work::TimeSlice;
 
-/// How long an answer is kept for others that ask the same.
+/// How long an unused response stays cached.
 const KEPT_FOR: Duration = Duration::from_secs(10);
-/// Most answers that are kept. If there are more, those that no client is being sent are dropped.
+/// Maximum number of cached responses. At the limit, responses without active readers are evicted.
 const KEPT_MAX: usize = 256;
 
-/// Members that are being selected for an answer.
+/// An in-progress filter pass over a member snapshot.
 pub(super) struct Selection {
     asked: Box<[u8]>,
     /// The version of the member list.
     version: u64,
     filter: MemberFilter,
     from: InUse<Member>,
-    /// Number of members that were looked at.
+    /// Number of members examined so far.
     looked_at: usize,
     selected: Vec<Member>,
-    /// Memory for the selected ones, and for a compiled filter.
+    /// Reserves memory for the selected members and the compiled filter.
     _memory: InUse<Member>,
 }
 
 impl Selection {
-    /// Looks at members until the client's share is over. Returns whether these were the last ones.
+    /// Filters members until the client's time slice expires. Returns whether the pass is complete.
     pub(super) fn advance(
         &mut self,
         cluster: &dyn Cluster,
-        share: &Share,
+        share: &TimeSlice,
     ) -> Result<bool, FilterError> {
         let mut share = share.every(4);
         for member in self.from.iter().skip(self.looked_at) {
@@ -54,44 +54,44 @@ impl Selection {
     }
 }
 
-/// A client's place in an answer.
-pub(super) struct Reading {
+/// A client's cursor into a response.
+pub(super) struct ListCursor {
     answer: usize,
-    /// The place of the next part's first member.
+    /// Index of the first member of the next part.
     next: usize,
-    /// While a client reads, the list counts against the memory of all clients.
+    /// Charges the list to the memory budget while the client is reading it.
     members: InUse<Member>,
 }
 
-/// An answer, for all clients that get it.
-struct Answer {
+/// A response shared by all clients that requested it.
+struct CachedList {
     members: Arc<Counted<Member>>,
-    /// Parts for others that ask the same, by the places of their first members, with the places of the next ones.
+    /// Cached parts as `(first member index, part, next member index)`, sorted by first index.
     parts: Vec<(usize, Part, usize)>,
-    /// Memory that it takes alone, in bytes.
+    /// Memory owned exclusively by this response, in bytes.
     bytes: usize,
     readers: usize,
     used: Instant,
-    /// Whether others may get it, because it shows the present members.
+    /// Whether the response reflects the current members and can be served to new clients.
     is_current: bool,
 }
 
-/// All answers that list members.
+/// The cache of member list responses.
 #[derive(Default)]
-pub(crate) struct Answers {
-    /// The version of the member list that `present` and the current answers show.
+pub(crate) struct ListCache {
+    /// The member list version that `present` and the current responses reflect.
     version: u64,
     present: Option<Arc<Counted<Member>>>,
-    answers: Slab<Answer>,
-    /// The current answers by what was asked.
+    answers: Slab<CachedList>,
+    /// Current responses, indexed by cache key.
     current: HashMap<Box<[u8]>, usize>,
-    /// The answer to `members`, if it has a single part. It is asked for most.
+    /// Fast path for the most common request: the response to `members`, if it fits in one part.
     usual: Option<Part>,
-    /// Memory of the current answers, in bytes.
+    /// Memory used by the current responses, in bytes.
     bytes: usize,
 }
 
-impl Answers {
+impl ListCache {
     #[cfg(test)]
     pub(super) fn count(&self) -> usize {
         self.answers.len()
@@ -102,7 +102,7 @@ impl Answers {
         self.bytes
     }
 
-    /// The current answer to a question, if it has a single part.
+    /// Returns the cached response for `asked`, if it is current and fits in one part.
     pub(crate) fn whole<C: Cluster>(&mut self, cluster: &C, asked: &[u8]) -> Option<&Part> {
         self.renew(cluster);
         if asked.is_empty() && self.usual.is_some() {
@@ -117,7 +117,7 @@ impl Answers {
         is_whole.then_some(part)
     }
 
-    /// How much memory it takes to begin an answer, in bytes.
+    /// Returns the additional memory needed to start a response, in bytes.
     pub(super) fn cost<C: Cluster>(&mut self, cluster: &C, asked: &[u8], selects: bool) -> usize {
         self.renew(cluster);
         if self.current.contains_key(asked) {
@@ -128,7 +128,7 @@ impl Answers {
         present + if selects { list + PROGRAM_BYTES_MAX } else { 0 }
     }
 
-    /// Begins an answer, or a client's place in one that is there.
+    /// Starts a new response, or opens a cursor into a cached response.
     pub(super) fn open(
         &mut self,
         cluster: &dyn Cluster,
@@ -138,7 +138,7 @@ impl Answers {
     ) -> Progress {
         self.renew(cluster);
         if let Some(reading) = self.join(asked) {
-            return Progress::Reading(reading);
+            return Progress::ListCursor(reading);
         }
         let present = self
             .present
@@ -147,7 +147,7 @@ impl Answers {
         let Some(filter) = filter else {
             let reading = self.add(connections, present, 0);
             self.publish(asked.into(), reading.answer);
-            return Progress::Reading(reading);
+            return Progress::ListCursor(reading);
         };
         let besides = size_of_val(&**present) + PROGRAM_BYTES_MAX;
         Progress::Selecting(Box::new(Selection {
@@ -161,13 +161,13 @@ impl Answers {
         }))
     }
 
-    /// Adds the answer for which these members were selected, and a client's place in it.
+    /// Creates a response from a completed filter pass and returns a cursor into it.
     pub(super) fn add_selected(
         &mut self,
         cluster: &dyn Cluster,
         connections: &Connections,
         selection: Selection,
-    ) -> Reading {
+    ) -> ListCursor {
         let Selection {
             asked,
             version,
@@ -185,11 +185,11 @@ impl Answers {
         reading
     }
 
-    /// The next part for a client, which `write` writes unless others were sent it. `None` if there is no memory for it.
+    /// Returns a client's next part, calling `write` on a cache miss. Returns `None` if there is not enough memory.
     pub(super) fn part(
         &mut self,
         connections: &Connections,
-        reading: &mut Reading,
+        reading: &mut ListCursor,
         write: impl FnOnce(&[Member], usize, &mut Vec<u8>) -> usize,
     ) -> Option<ListPart> {
         let answer = self.answers.get_mut(reading.answer)?;
@@ -225,19 +225,19 @@ impl Answers {
         })
     }
 
-    /// Adds an answer for these members, which takes this much memory alone, and a client's place in it.
+    /// Creates a response for `members` that exclusively owns `bytes` of memory, and returns a cursor into it.
     fn add(
         &mut self,
         connections: &Connections,
         members: Arc<Counted<Member>>,
         bytes: usize,
-    ) -> Reading {
+    ) -> ListCursor {
         if self.current.len() >= KEPT_MAX || self.bytes + bytes > connections.memory_bytes_max() {
             self.forget_unused(connections.now);
         }
         self.bytes += bytes;
         let in_use = InUse::new(&members);
-        let answer = self.answers.insert(Answer {
+        let answer = self.answers.insert(CachedList {
             members,
             parts: Vec::new(),
             bytes,
@@ -245,35 +245,35 @@ impl Answers {
             used: connections.now,
             is_current: true,
         });
-        Reading {
+        ListCursor {
             answer,
             next: 0,
             members: in_use,
         }
     }
 
-    /// Lets others that ask the same have an answer.
+    /// Makes a response available to identical requests.
     fn publish(&mut self, asked: Box<[u8]>, at: usize) {
-        // Two clients may have asked at the same time.
+        // Two clients may have made the same request concurrently.
         if let Some(other) = self.current.insert(asked, at) {
             self.forget(other);
         }
     }
 
-    /// A client's place in an answer that is there.
-    fn join(&mut self, asked: &[u8]) -> Option<Reading> {
+    /// Opens a cursor into the cached response for `asked`, if there is one.
+    fn join(&mut self, asked: &[u8]) -> Option<ListCursor> {
         let at = *self.current.get(asked)?;
         let answer = self.answers.get_mut(at)?;
         answer.readers += 1;
-        Some(Reading {
+        Some(ListCursor {
             answer: at,
             next: 0,
             members: InUse::new(&answer.members),
         })
     }
 
-    /// Ends a client's reading.
-    pub(super) fn close(&mut self, now: Instant, reading: &Reading) {
+    /// Closes a client's cursor.
+    pub(super) fn close(&mut self, now: Instant, reading: &ListCursor) {
         let at = reading.answer;
         if let Some(answer) = self.answers.get_mut(at) {
             answer.readers -= 1;
@@ -284,7 +284,7 @@ impl Answers {
         }
     }
 
-    /// Gives up answers that do not show the present members.
+    /// Invalidates the cache if the member list has changed.
     fn renew<C: Cluster + ?Sized>(&mut self, cluster: &C) {
         let version = cluster.members_version();
         if self.version != version {
@@ -296,7 +296,7 @@ impl Answers {
         }
     }
 
-    /// Lets no others have an answer.
+    /// Evicts a response from the cache. Active readers can still finish it.
     fn forget(&mut self, at: usize) {
         if let Some(answer) = self.answers.get_mut(at) {
             answer.is_current = false;
@@ -308,18 +308,18 @@ impl Answers {
         }
     }
 
-    /// Drops the answers that no client has been sent for a while.
+    /// Evicts responses that have not been used recently.
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
         if let Some(since) = now.checked_sub(KEPT_FOR) {
             self.forget_unused(since);
         }
     }
 
-    /// Drops the answers that no client is being sent, or has been sent after this time.
+    /// Evicts responses that have no readers and have not been used after `since`.
     fn forget_unused(&mut self, since: Instant) {
         let answers = &self.answers;
         let is_unused = |at| {
-            let answer: Option<&Answer> = answers.get(at);
+            let answer: Option<&CachedList> = answers.get(at);
             answer.is_none_or(|answer| answer.readers == 0 && answer.used <= since)
         };
         let unused = self.current.extract_if(|_, at| is_unused(*at));

@@ -35,7 +35,7 @@ impl Scene {
         Self(Sessions::new(Instant::now(), Default::default(), Arc::default()).unwrap())
     }
 
-    /// A new client whose list has begun.
+    /// Connects a new client and starts its list.
     fn begin(&mut self, cluster: &Fleet, asked: &[u8], filter: Option<MemberFilter>) -> SessionId {
         let Self(sessions) = self;
         let (now, peer) = (sessions.now(), Peer::Unix(0));
@@ -44,7 +44,7 @@ impl Scene {
         session
     }
 
-    /// The parts of the answer to a request, and how many turns it took.
+    /// Returns the number of event loop iterations that a request took, and the parts of its response.
     fn ask(
         &mut self,
         cluster: &Fleet,
@@ -69,7 +69,7 @@ impl Scene {
 }
 
 #[test]
-fn repeated_requests_are_answered_from_what_is_kept_until_a_member_changes() {
+fn cached_list_is_reused_until_a_member_changes() {
     for others in [1000, 5000] {
         let (mut scene, mut cluster) = (Scene::new(), cluster(others));
         let request = by_name(r"node-\d*7|node-00.*");
@@ -87,18 +87,18 @@ fn repeated_requests_are_answered_from_what_is_kept_until_a_member_changes() {
     }
 }
 
-/// The names in an answer.
+/// Returns the member names in a response.
 fn shown(parts: &[Part]) -> BTreeSet<String> {
     let bytes: Vec<u8> = parts.iter().flat_map(|part| part.to_vec()).collect();
     let MembersResponse { members } = crate::util::msgpack::decode(&bytes).unwrap();
     let names = members.iter().map(|member| member.name.to_string());
     let all: BTreeSet<_> = names.collect();
-    assert_eq!(all.len(), members.len(), "none is there twice");
+    assert_eq!(all.len(), members.len(), "duplicate members");
     all
 }
 
 #[test]
-fn new_expressions_one_after_the_other_leave_no_more_than_is_kept() {
+fn list_cache_is_bounded_for_distinct_filters() {
     let (mut scene, cluster) = (Scene::new(), cluster(3));
     for at in 0..1200 {
         let small = format!(r"\w{{{}}}-{at}", at % 100);
@@ -108,7 +108,7 @@ fn new_expressions_one_after_the_other_leave_no_more_than_is_kept() {
 }
 
 #[test]
-fn what_is_kept_is_forgotten_after_a_while() {
+fn cached_lists_expire() {
     let (mut scene, cluster) = (Scene::new(), cluster(3000));
     for pattern in ["node.*", "n1|node-.*", ""] {
         scene.ask(&cluster, &by_name(pattern)).1.unwrap();
@@ -121,13 +121,13 @@ fn what_is_kept_is_forgotten_after_a_while() {
 }
 
 #[test]
-fn too_much_work_on_too_many_members_is_refused() {
+fn expensive_filter_on_large_cluster_is_rejected() {
     let (mut scene, cluster) = (Scene::new(), cluster(2000));
     let hard = "((a|b|[a-z0-9-]){0,20}){1,20}!";
     let error = scene.ask(&cluster, &by_name(hard)).1;
-    let error = error.expect_err("it is too much");
+    let error = error.expect_err("should exceed the budget");
     assert!(error.starts_with("Failed to filter members: "), "{error}");
-    // Usual expressions are far below the limit.
+    // Typical patterns are far below the limit.
     for pattern in [r"\w+-\d+", ".{1,128}", "node-0.*|.*7", r"(?i)NODE-[\d]{6}"] {
         let answer = scene.ask(&cluster, &by_name(pattern)).1;
         assert!(shown(&answer.unwrap()).len() > 200, "{pattern}");
@@ -135,21 +135,21 @@ fn too_much_work_on_too_many_members_is_refused() {
 }
 
 #[test]
-fn an_answer_shows_the_members_of_the_moment_at_which_it_begins() {
+fn list_is_a_consistent_snapshot() {
     let (mut scene, mut cluster) = (Scene::new(), cluster(3000));
     let before = shown(&scene.ask(&cluster, &by_name("")).1.unwrap());
     let id = scene.begin(&cluster, b"", None);
     let mut parts = Vec::new();
     for at in 0.. {
         let part = scene.0.next_part(&cluster, id, write);
-        let part = part.expect("there is time for some").unwrap();
+        let part = part.expect("time slice should not have expired").unwrap();
         parts.push(part.bytes);
         if part.is_last {
             break;
         }
         cluster.put(member(10_000 + at));
         cluster.put(member(at).with_status(crate::model::MemberStatus::Failed));
-        // Another client asks for the present ones.
+        // Meanwhile, another client requests the current members.
         assert!(scene.ask(&cluster, &by_name("")).1.is_ok());
     }
     assert!(parts.len() > 3);

@@ -1,17 +1,21 @@
-//! Regular expressions with the syntax and meaning of Serf: those of Go (RE2).
+//! Regular expressions with Go's (RE2) syntax and semantics, as used by Serf.
 //!
-//! `members-filtered` and the filters of queries contain expressions, and both kinds of agents in a cluster must
-//! understand them in the same way. So Go's [syntax] is written as the `regex` crate understands it, whose parser and
-//! compiler do the rest.
+//! `members-filtered` requests and query filters contain regular expressions, which Serf and serfling agents in the same cluster
+//! must interpret identically. Go's [syntax] is therefore translated for the `regex` crates, which then parse and compile the
+//! pattern.
 //!
-//! Expressions come from strangers, even in packets. Each request or query has one [`Budget`] for the cost of all its
-//! expressions. Reading and compiling take linear time and end at a maximum size, and [matching](Matcher) counts its
-//! steps.
+//! Patterns are untrusted input and can even arrive in gossip packets. Each request or query has a single [`Budget`] that covers
+//! all of its patterns. Parsing and compilation run in linear time up to a size limit, and [matching](Matcher) is charged per
+//! step.
 //!
-//! The meaning was compared with Go 1.19, with which Serf is built: see `tests/rpc/expressions`. Differences on
-//! purpose: all expressions of a request take at most [`PROGRAM_BYTES_MAX`] (Go allows 128 MiB each), they nest up to
-//! [`NESTING_MAX`] deep (Go: 1,000), counts are limited only by size, names of Unicode's classes may be
-//! written in other ways, and a repetition can't follow flags, as in `x(?i)*`.
+//! The semantics were checked against Go 1.19, which Serf is built with (see `tests/rpc/expressions`). The deliberate
+//! differences are:
+//!
+//! - All patterns in a request share [`PROGRAM_BYTES_MAX`], whereas Go allows 128 MiB each.
+//! - Nesting is limited to [`NESTING_MAX`] levels, whereas Go allows 1,000.
+//! - Nested repetition counts are limited only by the compiled size.
+//! - Alternative spellings of Unicode class names are accepted.
+//! - A repetition operator cannot follow flags, as in `x(?i)*`.
 
 mod size;
 mod syntax;
@@ -22,29 +26,29 @@ use regex_automata::util::syntax as parser;
 
 use crate::util::lossless;
 
-/// Longest expression, in bytes.
+/// Maximum length of a pattern, in bytes.
 pub const SOURCE_BYTES_MAX: usize = 16 * 1024;
-/// Memory for all compiled expressions of one request or query, in bytes. It is enough for an ASCII class repeated a
-/// thousand times, or for the names of 250 nodes.
+/// Memory limit for all compiled patterns of one request or query, in bytes. This fits an ASCII class repeated 1,000 times, or
+/// an alternation of 250 node names.
 pub const PROGRAM_BYTES_MAX: usize = 256 * 1024;
-/// [Size](size::of) of all expressions of one request or query. Compiling the largest ones takes about two milliseconds, and
-/// nothing can interrupt it.
+/// Limit on the total [size](size::of) of the patterns in one request or query. At the limit, compilation takes about 2 ms and
+/// cannot be interrupted.
 const SIZE_MAX: usize = 20 * 1024;
-/// Memory for an expression in addition to its states, in bytes.
+/// Fixed memory overhead of a compiled pattern, excluding its states, in bytes.
 const EXPRESSION_BYTES: usize = 1024;
-/// Steps for reading and compiling a byte of an expression.
+/// Steps charged per pattern byte for parsing and compilation.
 const SOURCE_STEPS: usize = 256;
-/// Deepest nesting of groups, repetitions and sets.
+/// Maximum nesting depth of groups, repetitions and character classes.
 const NESTING_MAX: u32 = 250;
-/// Steps for one request, about 10 ms. Matching 10,000 members against `\w+-\d+` takes a fifth of it.
+/// Step budget for a client request, about 10 ms. Matching 10,000 members against `\w+-\d+` uses a fifth of the budget.
 const REQUEST_STEPS: u64 = 4 * 1024 * 1024;
-/// Steps for one query on this node, about two milliseconds: enough for the names of 250 nodes. A query for `\w+-\d+` takes some
-/// thousand.
+/// Step budget for an incoming query, about 2 ms. This is enough for an alternation of 250 node names, while `\w+-\d+` takes a
+/// few thousand steps.
 const QUERY_STEPS: u64 = 3 * 512 * 1024;
 
-/// The limit for the cost of one request's or query's expressions, and the cost so far.
+/// Tracks and limits the cost of the regular expressions in one request or query.
 ///
-/// A step visits a state of an automaton, or fills a byte of it, which takes some four instructions.
+/// One step corresponds to visiting an NFA state or building one byte of the NFA, roughly four instructions.
 #[derive(Debug, Clone)]
 pub struct Budget {
     steps: u64,
@@ -53,23 +57,23 @@ pub struct Budget {
     size_left: usize,
 }
 
-/// The request or query has used up its budget.
+/// The request or query has exhausted its budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the regular expressions are too expensive to evaluate; use fewer or simpler ones")]
 pub struct OverBudget;
 
 impl Budget {
-    /// The budget for a client's request.
+    /// Returns the budget for a client request.
     pub const fn request() -> Self {
         Self::new(REQUEST_STEPS)
     }
 
-    /// The budget for a query that this node receives.
+    /// Returns the budget for an incoming query.
     pub const fn query() -> Self {
         Self::new(QUERY_STEPS)
     }
 
-    /// A budget of this many steps.
+    /// Creates a budget with the given number of steps.
     pub(crate) const fn new(steps: u64) -> Self {
         Self {
             steps,
@@ -91,25 +95,26 @@ impl Budget {
         left.map(drop).ok_or(OverBudget)
     }
 
-    /// Largest expression that can still be compiled, in bytes. Each byte costs a step too.
+    /// Largest compiled size that the remaining budget allows, in bytes. Each byte also costs one step.
     fn bytes_max(&self) -> usize {
         usize::try_from(self.steps_left).map_or(self.bytes_left, |steps| steps.min(self.bytes_left))
     }
 
-    /// Charges all that is left: finding out that an expression is too large takes as long as compiling the largest one.
+    /// Charges the entire remaining budget, because hitting the compiler's size limit takes as long as compiling the largest
+    /// allowed pattern.
     const fn exhaust(&mut self) {
         self.steps_left = 0;
         self.bytes_left = 0;
     }
 
-    /// Charges for the size of an expression, before it is compiled.
+    /// Charges a pattern's estimated size before compilation.
     fn charge_size(&mut self, size: usize) -> Result<(), ExpressionError> {
         let left = self.size_left.checked_sub(size);
         self.size_left = left.ok_or(ExpressionError::TooLarge)?;
         Ok(())
     }
 
-    /// Charges memory, and the time to fill it.
+    /// Charges for memory and for the time needed to initialize it.
     fn charge_bytes(&mut self, bytes: usize) -> Result<(), ExpressionError> {
         let left = self.bytes_left.checked_sub(bytes);
         self.bytes_left = left.unwrap_or(0);
@@ -119,16 +124,16 @@ impl Budget {
     }
 }
 
-/// The texts that an expression matches.
+/// How a pattern is anchored to the input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Anchors {
-    /// Texts that match as a whole. This includes all alternatives: `a|b` means `^(?:a|b)$`.
+    /// The entire input must match. The anchors apply to all alternatives: `a|b` means `^(?:a|b)$`.
     Both,
-    /// Texts with any matching part.
+    /// Any substring may match.
     None,
 }
 
-/// A compiled expression.
+/// A compiled regular expression.
 #[derive(Debug, Clone)]
 pub struct Expression {
     automaton: NFA,
@@ -136,10 +141,10 @@ pub struct Expression {
 }
 
 impl Expression {
-    /// Compiles an expression.
+    /// Compiles a pattern and charges the cost to `budget`.
     ///
     /// # Errors
-    /// [`ExpressionError`].
+    /// Returns [`ExpressionError`] if the pattern is invalid or too large.
     pub fn compile(
         source: &str,
         anchors: Anchors,
@@ -156,13 +161,14 @@ impl Expression {
         let translated = syntax::translate(&source, budget)?;
         let config = parser::Config::new().nest_limit(NESTING_MAX);
         let parsed = parser::parse_with(&translated, &config).map_err(|error| {
-            // The lines before the last one show the translated expression.
+            // Keep only the last line, because the preceding lines quote the translated pattern.
             let text = error.to_string();
             let reason = text.lines().last().unwrap_or_default();
             ExpressionError::syntax(reason.trim_start_matches("error: "), &source)
         })?;
         budget.charge_size(size::of(&parsed))?;
-        // During construction a state takes up to twice its final memory. Only its size can be wrong now.
+        // During construction, a state takes up to twice its final size. Exceeding the size limit is the only remaining failure
+        // mode.
         let config = NFA::config()
             .nfa_size_limit(Some(2 * budget.bytes_max()))
             .which_captures(WhichCaptures::None);
@@ -176,34 +182,33 @@ impl Expression {
         Ok(expression)
     }
 
-    /// Its memory, in bytes.
+    /// Returns the memory used by the compiled pattern, in bytes.
     pub fn bytes(&self) -> usize {
         EXPRESSION_BYTES + self.automaton.memory_usage()
     }
 }
 
-/// Matches texts by following all possible states of an automaton, and counts every step. It is reused for its memory,
-/// which the size of the largest automaton bounds.
+/// A Thompson NFA simulation that charges every step to a budget.
 ///
-/// This is Thompson's simulation. The searches of the `regex` crate are faster on long texts but do not tell what they
-/// cost. Here the texts are names and tags of strangers, and it matters more that every step is charged.
+/// The search engines of the `regex` crate are faster on long inputs, but do not report their cost. The inputs here are
+/// untrusted names and tags, so exact accounting matters more. Reuse a matcher to avoid allocations: its memory is bounded by
+/// the size of the largest NFA.
 #[derive(Debug, Default)]
 pub struct Matcher {
     /// States that have been reached and not yet visited.
     reached: Vec<StateID>,
     /// States that the current byte leads to.
     next: Vec<StateID>,
-    /// The round in which each state was last visited. Every byte is a round.
+    /// The round in which each state was last visited. There is one round per input byte.
     visited: Vec<u64>,
     round: u64,
 }
 
 impl Matcher {
-    /// Whether an expression matches a text in its [lossless] form. As in Go, a byte that is not valid UTF-8 counts as a
-    /// replacement character.
+    /// Matches `text`, which is in [lossless] encoding. As in Go, each invalid UTF-8 byte is treated as U+FFFD.
     ///
     /// # Errors
-    /// [`OverBudget`] if the budget ends before the result is known.
+    /// Returns [`OverBudget`] if the budget runs out before the result is known.
     pub fn matches(
         &mut self,
         expression: &Expression,
@@ -227,8 +232,7 @@ impl Matcher {
         Ok(false)
     }
 
-    /// Visits all reached states, follows transitions that consume no byte, and then consumes the next byte. Returns
-    /// whether that leads to a match.
+    /// Computes the epsilon closure of the reached states, then consumes the byte at `at`. Returns whether a match was found.
     fn advance(
         &mut self,
         expression: &Expression,
@@ -277,19 +281,19 @@ impl Matcher {
     }
 }
 
-/// Why an expression is refused.
+/// The reason a pattern was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ExpressionError {
-    /// The syntax is wrong, and why.
+    /// The pattern has a syntax error.
     #[error("error parsing regexp: {0}")]
     Syntax(String),
-    /// It becomes too large when it is compiled, alone or together with the others of its request.
+    /// The compiled pattern is too large, either alone or combined with the other patterns in the request.
     #[error("expression too large: use fewer or shorter expressions, or smaller repeat counts")]
     TooLarge,
 }
 
 impl ExpressionError {
-    /// A syntax error. It quotes only the beginning of a long text, as it is logged.
+    /// Creates a syntax error. The quoted pattern is truncated because the error is logged.
     fn syntax(reason: &str, text: &str) -> Self {
         const QUOTED_CHARS_MAX: usize = 80;
         let quoted: String = text.chars().take(QUOTED_CHARS_MAX).collect();

@@ -1,10 +1,10 @@
-//! How large an expression becomes when it is compiled: counts of counts make short ones large.
+//! Estimates the compiled size of a pattern. Nested counted repetitions can make a short pattern very large.
 
 use regex_syntax::hir::{Class, Hir, HirKind};
 use regex_syntax::utf8::Utf8Sequences;
 
-/// The number of bytes, and ranges of bytes, in the expression's text and in the characters of its sets, as often as they are
-/// repeated. Compiling each takes about a tenth of a microsecond.
+/// Counts the literal bytes and the UTF-8 byte ranges of character classes, multiplied by their repetition counts. Each unit
+/// takes about 0.1 µs to compile.
 pub(super) fn of(expression: &Hir) -> usize {
     let sum = |parts: &[Hir]| parts.iter().map(of).fold(0, usize::saturating_add);
     match expression.kind() {

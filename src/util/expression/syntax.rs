@@ -1,26 +1,26 @@
-//! Writes expressions in Go's syntax (RE2) as the `regex` crates understand them.
+//! Translates Go (RE2) regular expressions into the syntax of the `regex` crates.
 //!
-//! Most of both syntaxes is the same. In Go, `\d`, `\s`, `\w` and `\b` are ASCII, `[…]` has neither operators like `&&`
-//! nor inner sets, braces without a count are literal, and `\Q…\E` quotes. Expressions that only the `regex` crates
-//! accept are refused, so that all agents of a cluster agree on them.
+//! The two syntaxes largely agree. In Go, however, `\d`, `\s`, `\w` and `\b` are ASCII-only, `[…]` supports neither nested
+//! classes nor operators such as `&&`, braces without a count are literals, and `\Q…\E` quotes text. Patterns that only the
+//! `regex` crates accept are rejected, so that all agents in a cluster agree on what is valid.
 
 use std::fmt::Write as _;
 
 use super::{Budget, ExpressionError};
 
-/// Largest count in `x{n}`.
+/// Maximum repetition count in `x{n}`.
 const COUNT_MAX: u32 = 1000;
-/// Steps for compiling a set of characters, some microseconds.
+/// Steps charged for compiling a character class, which takes a few microseconds.
 const SET_STEPS: usize = 2048;
-/// Steps for compiling a category or script of Unicode, and for finding the other cases of its letters.
+/// Steps charged for compiling a Unicode category or script, without and with case folding.
 const UNICODE_STEPS: usize = 32 * 1024;
 const FOLD_STEPS: usize = 192 * 1024;
 
-/// The names in `[[:name:]]`.
+/// Valid class names in `[[:name:]]`.
 const POSIX: &str =
     "alnum alpha ascii blank cntrl digit graph lower print punct space upper word xdigit";
 
-/// Translates an expression, and charges the budget for its sets of characters.
+/// Translates a pattern, charging its character classes to `budget`.
 pub(super) fn translate(source: &str, budget: &mut Budget) -> Result<String, ExpressionError> {
     let mut translator = Translator {
         source,
@@ -61,7 +61,7 @@ pub(super) fn translate(source: &str, budget: &mut Budget) -> Result<String, Exp
             if before {
                 return Err(translator.error("invalid nested repetition operator"));
             }
-            // Lazy repetitions match the same texts.
+            // Laziness does not affect whether the input matches, so drop the modifier.
             translator.eat("?");
         }
     }
@@ -70,11 +70,11 @@ pub(super) fn translate(source: &str, budget: &mut Budget) -> Result<String, Exp
 
 struct Translator<'s, 'b> {
     source: &'s str,
-    /// The part of the source that is not translated yet.
+    /// The remaining untranslated input.
     rest: &'s str,
     out: String,
     budget: &'b mut Budget,
-    /// Whether the flag `i` was seen. Finding the other cases of many letters takes time.
+    /// Whether the `i` flag has been seen. Case folding is expensive for large classes.
     folds: bool,
 }
 
@@ -92,7 +92,7 @@ impl<'s> Translator<'s, '_> {
         rest.is_some()
     }
 
-    /// Consumes the text before `end`, and `end`.
+    /// Consumes input up to and including `end`, and returns the text before `end`.
     fn take_until(&mut self, end: &str) -> Option<&'s str> {
         let (taken, rest) = self.rest.split_once(end)?;
         self.rest = rest;
@@ -113,7 +113,8 @@ impl<'s> Translator<'s, '_> {
         let _ = write!(self.out, r"\x{{{:x}}}", u32::from(literal));
     }
 
-    /// After `{`: returns whether it was a count like `{2}`, `{2,}` or `{2,3}`. Any other brace is literal.
+    /// Parses the input after `{`. Returns whether it is a count such as `{2}`, `{2,}` or `{2,3}`; otherwise the brace is a
+    /// literal.
     fn count(&mut self) -> Result<bool, ExpressionError> {
         let end = self
             .rest
@@ -136,7 +137,7 @@ impl<'s> Translator<'s, '_> {
         Ok(true)
     }
 
-    /// After `(`: the beginning of a group, or flags. Returns whether it was a group.
+    /// Parses the group opener or flags after `(`. Returns whether a group was opened.
     fn open(&mut self) -> Result<bool, ExpressionError> {
         if !self.eat("?") {
             self.out.push_str("(?:");
@@ -163,7 +164,7 @@ impl<'s> Translator<'s, '_> {
         Ok(is_group)
     }
 
-    /// After a backslash, outside of a set.
+    /// Parses an escape sequence outside a character class.
     fn escaped(&mut self) -> Result<(), ExpressionError> {
         for (assertion, same) in [
             ("b", r"(?-u:\b)"),
@@ -189,7 +190,7 @@ impl<'s> Translator<'s, '_> {
         Ok(())
     }
 
-    /// After a backslash: whether this is a class, like `\d` or `\p{Greek}`.
+    /// Tries to parse a class escape such as `\d` or `\p{Greek}` after a backslash. Returns whether one was found.
     fn class(&mut self) -> Result<bool, ExpressionError> {
         for (letter, class) in [
             ("d", "[0-9]"),
@@ -220,7 +221,7 @@ impl<'s> Translator<'s, '_> {
         } else {
             self.next().map(String::from).unwrap_or_default()
         };
-        // `\P{^…}` is what `\p{…}` is.
+        // `\P{^…}` is equivalent to `\p{…}`.
         let (negated, name) = match name.strip_prefix('^') {
             Some(name) => (!negated, name),
             None => (negated, &*name),
@@ -230,7 +231,7 @@ impl<'s> Translator<'s, '_> {
         Ok(true)
     }
 
-    /// After a backslash: the character that it stands for.
+    /// Parses the escaped literal character after a backslash.
     fn literal(&mut self) -> Result<char, ExpressionError> {
         let source = self.rest;
         let code = match self.next() {
@@ -246,7 +247,7 @@ impl<'s> Translator<'s, '_> {
             Some('x') => Some(self.digits(2, 16))
                 .filter(|digits| digits.len() == 2)
                 .and_then(|digits| number(digits, 16)),
-            // A single digit would be a reference to a group, which Go does not support.
+            // A single nonzero digit would be a backreference, which Go does not support.
             Some(first @ '0'..='7') => {
                 self.rest = source;
                 let digits = self.digits(3, 8);
@@ -271,7 +272,7 @@ impl<'s> Translator<'s, '_> {
         digits
     }
 
-    /// After `[`: a set of characters. Only ranges, classes and a leading `^` have a meaning in it.
+    /// Parses the character class after `[`. Only ranges, named classes and a leading `^` are special inside the brackets.
     fn set(&mut self) -> Result<(), ExpressionError> {
         self.charge(SET_STEPS)?;
         let start = if self.eat("^") { "[^" } else { "[" };
@@ -292,7 +293,7 @@ impl<'s> Translator<'s, '_> {
         Err(self.error("missing closing ]"))
     }
 
-    /// In a set, after `[`: whether this is a class, like `[:alpha:]`.
+    /// Tries to parse a POSIX class such as `[:alpha:]` after an inner `[`. Returns whether one was found.
     fn posix(&mut self) -> Result<bool, ExpressionError> {
         let end = self.rest.find(":]");
         self.charge(end.unwrap_or(self.rest.len()))?;
@@ -313,7 +314,7 @@ impl<'s> Translator<'s, '_> {
         Ok(true)
     }
 
-    /// In a set: a character, or a range that begins with it.
+    /// Parses a single character, or a range that starts with `next`, inside a character class.
     fn range(&mut self, next: char) -> Result<(), ExpressionError> {
         let first = self.member(next)?;
         self.push_literal(first);

@@ -12,9 +12,9 @@ fn matches(source: &str, anchors: Anchors, text: &str) -> bool {
         .unwrap()
 }
 
-/// Serf's recorded answers; `tests/rpc/expressions` compares them again.
+/// Uses results recorded from the Serf agent, which `tests/rpc/expressions` verifies.
 #[test]
-fn expressions_mean_what_the_reference_says() {
+fn matches_agree_with_recorded_serf_results() {
     let table = include_str!("../../../tests/rpc/expressions/table.json");
     let (texts, cases): (Vec<String>, Vec<Vec<String>>) = serde_json::from_str(table).unwrap();
     for case in &cases {
@@ -45,7 +45,7 @@ fn expressions_mean_what_the_reference_says() {
 }
 
 #[test]
-fn bytes_that_are_no_text_are_replacement_characters() {
+fn invalid_utf8_matches_as_replacement_character() {
     let matches =
         |source, anchors, text: &[u8]| matches(source, anchors, &lossless::from_bytes(text));
     assert!(matches(r"^a.b$", Anchors::None, b"a\xffb"));
@@ -56,7 +56,7 @@ fn bytes_that_are_no_text_are_replacement_characters() {
 }
 
 #[test]
-fn expressions_nest_to_a_depth() {
+fn nesting_depth_is_limited() {
     let nested = |depth: usize| format!("{}a{}", "(b|".repeat(depth), ")*c".repeat(depth));
     assert!(compile(&nested(40), Anchors::None).is_ok());
     assert!(compile(&nested(1000), Anchors::None).is_err());
@@ -65,7 +65,7 @@ fn expressions_nest_to_a_depth() {
 }
 
 #[test]
-fn long_names_of_any_characters_fit_and_the_names_of_many_nodes_do() {
+fn realistic_name_patterns_fit_the_budget() {
     for source in [
         ".{1,128}",
         r"\w{1000}",
@@ -82,7 +82,7 @@ fn long_names_of_any_characters_fit_and_the_names_of_many_nodes_do() {
     assert!(!matches(&names, Anchors::Both, "web-250.east.example"));
 }
 
-/// What compiling an expression takes: its memory, and steps.
+/// Compiles a pattern and returns its memory use along with the charged budget.
 fn spent(source: &str) -> (Result<usize, ExpressionError>, Budget) {
     let mut budget = Budget::request();
     let compiled = Expression::compile(source, Anchors::None, &mut budget);
@@ -90,7 +90,7 @@ fn spent(source: &str) -> (Result<usize, ExpressionError>, Budget) {
 }
 
 #[test]
-fn large_expressions_are_refused_before_they_are_large() {
+fn oversized_patterns_are_rejected() {
     for source in [
         "((a{10}){10}){10}".repeat(12),
         r"\w{1000}".repeat(100),
@@ -107,7 +107,7 @@ fn large_expressions_are_refused_before_they_are_large() {
 }
 
 #[test]
-fn an_expression_that_would_become_too_large_costs_little() {
+fn size_estimate_rejects_patterns_cheaply() {
     for source in [
         "(.{99}){99}",
         "((a{10}){10}){1000}",
@@ -122,8 +122,8 @@ fn an_expression_that_would_become_too_large_costs_little() {
 }
 
 #[test]
-fn what_is_refused_when_it_is_compiled_costs_the_whole_budget() {
-    // Loops take memory, and no text.
+fn rejection_during_compilation_exhausts_budget() {
+    // These loops use NFA memory but barely count toward the size estimate.
     let (refused, mut budget) = spent(&"(?:a*){1000}".repeat(13));
     assert_eq!(refused, Err(ExpressionError::TooLarge));
     assert_eq!(budget.steps(), REQUEST_STEPS);
@@ -132,7 +132,7 @@ fn what_is_refused_when_it_is_compiled_costs_the_whole_budget() {
 }
 
 #[test]
-fn one_budget_is_for_all_expressions() {
+fn budget_is_shared_across_patterns() {
     let mut budget = Budget::request();
     let compiled: Vec<_> = (0..10_000)
         .map_while(|at| Expression::compile(&at.to_string(), Anchors::Both, &mut budget).ok())
@@ -142,7 +142,7 @@ fn one_budget_is_for_all_expressions() {
     assert!(bytes <= PROGRAM_BYTES_MAX, "{bytes}");
 }
 
-/// A text of twice the length takes twice as many steps.
+/// Doubling the length of the pattern or the input roughly doubles the step count.
 #[test]
 fn steps_are_linear() {
     let compiling = |part: &str, count: usize| spent(&part.repeat(count)).1.steps();
@@ -181,7 +181,7 @@ fn steps_are_linear() {
 }
 
 #[test]
-fn matching_ends_with_the_budget() {
+fn matching_stops_when_budget_is_exhausted() {
     let expression = compile("(a{0,40}){1,25}b", Anchors::None).unwrap();
     let mut budget = Budget::query();
     let text = "a".repeat(10_000);

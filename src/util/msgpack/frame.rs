@@ -1,13 +1,13 @@
-//! Finds the end of a MsgPack object without decoding it.
+//! Incremental MessagePack framing: finds the end of an object without decoding it.
 //!
-//! In Serf's protocols objects follow each other without separators, so the end of an object must be known before it is
-//! decoded. [`Scanner`] finds it in bytes that arrive in any split. It reads each head byte once, skips the content of
-//! strings and byte strings, and remembers its position. It allocates no memory; a declared length can only make it
-//! refuse the object. Nesting costs nothing here, and [`decode`](super::decode) limits it.
+//! Serf's protocols send objects back to back without delimiters, so an object's end must be found before decoding. [`Scanner`]
+//! accepts input split at arbitrary points. It reads each header byte once, skips string and binary contents, and resumes where
+//! it left off. The scanner never allocates, so an oversized declared length can only cause an error. Nesting needs no extra
+//! state here; [`decode`](super::decode) limits the depth.
 //!
-//! Source: the MsgPack specification. The "raw" type of old encoders is the str family.
+//! Source: the MessagePack specification. The "raw" type of legacy encoders is the str family.
 
-/// The object is longer than the limit, in bytes, or declares to be.
+/// The object's actual or declared length exceeds the given limit, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("MessagePack object exceeds the limit of {0} bytes")]
 pub struct TooLong(pub usize);
@@ -15,24 +15,24 @@ pub struct TooLong(pub usize);
 /// Finds the end of one object.
 #[derive(Debug, Clone, Copy)]
 pub struct Scanner {
-    /// Longest object, in bytes.
+    /// Maximum object length, in bytes.
     bytes_max: usize,
-    /// Position of the next item's first byte, from the start of the object.
+    /// Offset of the next item from the start of the object.
     at: usize,
-    /// Number of items that are missing, on all levels of nesting together.
+    /// Number of items still expected, summed over all nesting levels.
     missing: usize,
 }
 
-/// The information in an item's head.
+/// A parsed item header.
 pub(crate) struct Head {
-    /// Length of the head and of the data that follow it, except nested items, in bytes.
+    /// Length of the header and its data, excluding nested items, in bytes.
     pub(crate) skip: usize,
     /// Number of nested items.
     pub(crate) items: usize,
 }
 
 impl Scanner {
-    /// A scanner at the start of an object of at most `bytes_max` bytes.
+    /// Creates a scanner for an object of at most `bytes_max` bytes.
     pub const fn new(bytes_max: usize) -> Self {
         Self {
             bytes_max,
@@ -41,11 +41,11 @@ impl Scanner {
         }
     }
 
-    /// Scans the new part of `bytes`, which must contain the object from its first byte in every call. Returns the
-    /// object's length, or `None` if more bytes are needed.
+    /// Resumes scanning `bytes`, which must start at the object's first byte on every call. Returns the object's length, or
+    /// `None` if more input is needed.
     ///
     /// # Errors
-    /// [`TooLong`] as soon as it is certain. The scanner can't continue then.
+    /// Returns [`TooLong`] as soon as the object is known to exceed the limit. The scanner cannot be used afterward.
     pub fn scan(&mut self, bytes: &[u8]) -> Result<Option<usize>, TooLong> {
         while self.missing > 0 {
             let Some(head) = bytes.get(self.at..).and_then(item_head) else {
@@ -53,7 +53,7 @@ impl Scanner {
             };
             self.at = self.at.saturating_add(head.skip);
             self.missing = (self.missing - 1).saturating_add(head.items);
-            // Each missing item has at least one byte.
+            // Each remaining item takes at least one byte.
             if self.at.saturating_add(self.missing) > self.bytes_max {
                 return Err(TooLong(self.bytes_max));
             }
@@ -62,12 +62,12 @@ impl Scanner {
     }
 }
 
-/// The head of the item at the beginning of `bytes`; `None` if it is incomplete.
+/// Parses the item header at the start of `bytes`. Returns `None` if the header is incomplete.
 #[inline]
 pub(crate) fn item_head(bytes: &[u8]) -> Option<Head> {
     let &marker = bytes.first()?;
     let leaf = |skip| Some(Head { skip, items: 0 });
-    // Length fields are big-endian, right behind the marker.
+    // Length fields are big-endian and directly follow the marker.
     let length = |width: usize| {
         let field = bytes.get(1..=width)?.iter();
         Some(field.fold(0usize, |length, &byte| length << 8 | usize::from(byte)))
@@ -78,7 +78,7 @@ pub(crate) fn item_head(bytes: &[u8]) -> Option<Head> {
         Some(Head { skip, items })
     };
     match marker {
-        // Numbers, nil and booleans. No object has 0xc1, which is refused when it is decoded.
+        // Fixints, nil and booleans. The reserved marker 0xc1 is rejected later, during decoding.
         0x00..=0x7f | 0xe0..=0xff | 0xc0..=0xc3 => leaf(1),
         0xa0..=0xbf => leaf(1 + usize::from(marker & 0x1f)),
         0x80..=0x9f => {
@@ -89,7 +89,7 @@ pub(crate) fn item_head(bytes: &[u8]) -> Option<Head> {
         0xc4 | 0xd9 => text(1, 0),
         0xc5 | 0xda => text(2, 0),
         0xc6 | 0xdb => text(4, 0),
-        // Extensions have a byte for their type.
+        // Extensions have an additional type byte.
         0xc7 => text(1, 1),
         0xc8 => text(2, 1),
         0xc9 => text(4, 1),
@@ -106,11 +106,13 @@ pub(crate) fn item_head(bytes: &[u8]) -> Option<Head> {
     }
 }
 
-/// Splits off the text or bytes at the beginning of `bytes`, as they are; none for nil. `None` if another kind of value is there, or
-/// an incomplete one. This is for lists from outside, which can have thousands of items.
+/// Splits a str or bin item off the front of `bytes` and returns its raw contents along with the remaining input. Nil yields
+/// empty contents. Returns `None` for any other type or an incomplete item.
+///
+/// This is intended for untrusted lists, which can contain thousands of items.
 pub(crate) fn split_text(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let head_bytes = match bytes.first()? {
-        // Short texts, then nil.
+        // Fixstr and nil.
         0xa0..=0xc0 => 1,
         0xc4 | 0xd9 => 2,
         0xc5 | 0xda => 3,
@@ -133,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_simple_objects() {
+    fn scan_finds_end_of_simple_objects() {
         for (bytes, length) in [
             (&b"\x05"[..], 1),
             (b"\xc0", 1),
@@ -150,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_of_all_forms_are_split_off() {
+    fn split_text_accepts_str_bin_and_nil() {
         for (bytes, text) in [
             (&b"\xa2abrest"[..], Some(&b"ab"[..])),
             (b"\xc0rest", Some(b"")),
@@ -170,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn declared_lengths_are_refused_before_the_bytes_come() {
+    fn oversized_declared_length_is_rejected_early() {
         let large = Err(TooLong(4096));
         assert_eq!(scan(b"\xc6\xff\xff\xff\xff"), large);
         assert_eq!(scan(b"\xdd\xff\xff\xff\xff"), large);
@@ -181,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn nested_items_have_a_byte_each() {
+    fn pending_nested_items_count_toward_limit() {
         assert_eq!(scan(&[0x91; 4096]), Err(TooLong(4096)));
         assert_eq!(scan(&[0x91; 4095]), Ok(None));
     }

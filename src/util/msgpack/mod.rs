@@ -1,7 +1,7 @@
-//! MsgPack in the forms of Serf's protocols, on top of the `rmp` crates.
+//! MessagePack as used by Serf's protocols, built on the `rmp` crates.
 //!
-//! [`frame`] finds the end of an object without decoding it. [`value`] has types for text, bytes, lists and maps that
-//! accept all forms which clients send. [`write`] encodes in the RPC protocol's form, [`RawWriter`] in gossip's old form.
+//! [`frame`] finds the end of an object without decoding it. [`value`] provides lenient types that accept every representation
+//! clients send. [`write`] produces the RPC protocol's encoding, and [`RawWriter`] produces the legacy encoding used by gossip.
 
 pub mod frame;
 pub mod value;
@@ -11,13 +11,13 @@ use serde::{Deserialize, Serialize};
 use self::frame::item_head;
 use crate::util::lossless;
 
-/// Deepest nesting that [`decode`] accepts. No protocol here needs more than half of it.
+/// Maximum nesting depth accepted by [`decode`]. None of the supported protocols needs more than half of this.
 const DEPTH_MAX: usize = 16;
 
-/// Decodes the object at the beginning of `bytes` and ignores the rest.
+/// Decodes the object at the start of `bytes`, ignoring trailing data.
 ///
-/// Use this for all data from outside: unlike the library's own function it limits the nesting, so it can't overflow
-/// the stack.
+/// Use this for all untrusted input. Unlike `rmp_serde::from_slice`, it limits nesting tightly enough to rule out a stack
+/// overflow.
 pub(crate) fn decode<'a, T: Deserialize<'a>>(
     bytes: &'a [u8],
 ) -> Result<T, rmp_serde::decode::Error> {
@@ -26,11 +26,11 @@ pub(crate) fn decode<'a, T: Deserialize<'a>>(
     T::deserialize(&mut deserializer)
 }
 
-/// Appends a value in the RPC protocol's form: structs as maps with the names of their fields, and text as the bytes that it
-/// represents ([`lossless`]).
+/// Appends a value in the RPC protocol's encoding. Structs become maps keyed by field name, and strings are converted back to
+/// their original bytes ([`lossless`]).
 ///
 /// # Errors
-/// The value's type has no form in MsgPack. A part of the value may have been appended.
+/// Fails if the value cannot be represented in MessagePack. `out` may then contain a partial value.
 pub fn write<T: Serialize + ?Sized>(
     out: &mut Vec<u8>,
     value: &T,
@@ -40,7 +40,7 @@ pub fn write<T: Serialize + ?Sized>(
     if lossless::is_plain(out.get(start..).unwrap_or_default()) {
         return Ok(());
     }
-    // The library writes only UTF-8, so text that stands for other bytes is replaced here.
+    // `rmp_serde` only writes UTF-8, so escaped bytes have to be restored in a second pass.
     rewrite(
         out,
         start,
@@ -52,10 +52,10 @@ pub fn write<T: Serialize + ?Sized>(
     Ok(())
 }
 
-/// Appends a value in gossip's old form ([`RawWriter`]): structs as maps with the names of their fields.
+/// Appends a value in the legacy gossip encoding ([`RawWriter`]). Structs become maps keyed by field name.
 pub(crate) fn write_raw<T: Serialize + ?Sized>(out: &mut Vec<u8>, value: &T) {
     let start = out.len();
-    // Gossip's messages all have a form, and writing to a vector can't fail.
+    // All gossip messages are representable, and writing to a `Vec` cannot fail.
     let written = rmp_serde::encode::write_named(out, value);
     debug_assert!(written.is_ok(), "{written:?}");
     rewrite(out, start, |out, item| {
@@ -70,7 +70,8 @@ pub(crate) fn write_raw<T: Serialize + ?Sized>(out: &mut Vec<u8>, value: &T) {
     });
 }
 
-/// Writes all items from `start` on anew. Those of lists and maps follow their heads.
+/// Re-encodes every item from offset `start` onward. The traversal is flat: elements of arrays and maps follow their header as
+/// separate items.
 fn rewrite(out: &mut Vec<u8>, start: usize, write: impl Fn(&mut Vec<u8>, &[u8])) {
     let mut encoded = out.split_off(start);
     let mut rest = &encoded[..];
@@ -80,50 +81,52 @@ fn rewrite(out: &mut Vec<u8>, start: usize, write: impl Fn(&mut Vec<u8>, &[u8]))
         write(out, item);
         rest = after;
     }
-    // There may be a key in it. The compiler must not leave out what nobody reads.
+    // The buffer may contain a secret. `black_box` keeps the compiler from eliding the zeroing as a dead store.
     encoded.fill(0);
     std::hint::black_box(&encoded);
 }
 
-/// Appends the bytes that a text represents.
+/// Appends `text` as a str item that contains the original bytes.
 pub fn write_text(out: &mut Vec<u8>, text: &str) {
     let bytes = lossless::to_bytes(text);
-    // Writing to a vector can't fail, and messages are bounded far below the maximum of u32.
+    // Writing to a `Vec` cannot fail, and message sizes are limited to far less than `u32::MAX`.
     let _ = rmp::encode::write_str_len(out, u32::try_from(bytes.len()).unwrap_or(u32::MAX));
     out.extend_from_slice(&bytes);
 }
 
-/// Appends values in gossip's old form, which has one type for text and bytes ("raw"), without bin and str 8.
+/// Writes the legacy MessagePack encoding used by gossip, which has a single "raw" type for strings and bytes and lacks bin and
+/// str 8.
 ///
-/// Source: the default handle of go-msgpack, which memberlist and Serf use. It encodes structs as maps with sorted keys.
+/// Source: the default handle of go-msgpack, which memberlist and Serf use. That handle encodes structs as maps with sorted
+/// keys.
 #[derive(Debug)]
 pub struct RawWriter<'a>(pub &'a mut Vec<u8>);
 
 impl RawWriter<'_> {
-    /// The head of a map. `entries` pairs must follow.
+    /// Writes a map header, which must be followed by `entries` key-value pairs.
     pub fn map(&mut self, entries: usize) -> &mut Self {
-        // Writing to a vector can't fail, here and below.
+        // Here and below, writing to a `Vec` cannot fail.
         let _ = rmp::encode::write_map_len(self.0, length(entries));
         self
     }
 
-    /// The head of an array. `items` items must follow.
+    /// Writes an array header, which must be followed by `items` elements.
     pub fn array(&mut self, items: usize) -> &mut Self {
         let _ = rmp::encode::write_array_len(self.0, length(items));
         self
     }
 
-    /// One of our own texts, such as a field's name.
+    /// Writes a string constant, such as a field name.
     pub fn word(&mut self, word: &'static str) -> &mut Self {
         self.bytes(word.as_bytes())
     }
 
-    /// The bytes that a text represents.
+    /// Writes the original bytes of a losslessly encoded string.
     pub fn text(&mut self, text: &str) -> &mut Self {
         self.bytes(&lossless::to_bytes(text))
     }
 
-    /// Bytes.
+    /// Writes a byte string.
     pub fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
         match u16::try_from(bytes.len()) {
             Ok(length @ 0..=31) => self.0.push(0xa0 | length as u8),
@@ -140,7 +143,7 @@ impl RawWriter<'_> {
         self
     }
 
-    /// Bytes, or nil if there are none, as Go encodes a nil slice.
+    /// Writes a byte string, or nil if it is empty, matching Go's encoding of a nil slice.
     pub fn bytes_or_nil(&mut self, bytes: &[u8]) -> &mut Self {
         if bytes.is_empty() {
             self.nil()
@@ -149,26 +152,26 @@ impl RawWriter<'_> {
         }
     }
 
-    /// An unsigned number in its shortest form.
+    /// Writes an unsigned integer in its shortest encoding.
     pub fn uint(&mut self, value: u64) -> &mut Self {
         let _ = rmp::encode::write_uint(self.0, value);
         self
     }
 
-    /// A boolean.
+    /// Writes a boolean.
     pub fn bool(&mut self, value: bool) -> &mut Self {
         self.0.push(if value { 0xc3 } else { 0xc2 });
         self
     }
 
-    /// Nil.
+    /// Writes nil.
     pub fn nil(&mut self) -> &mut Self {
         self.0.push(0xc0);
         self
     }
 }
 
-/// Messages are bounded far below the maximum of u32.
+/// Message sizes are limited to far less than `u32::MAX`, so this never saturates in practice.
 fn length(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX)
 }
@@ -183,7 +186,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn text_of_any_bytes_is_written_as_they_are(
+        fn non_utf8_strings_are_written_verbatim(
             texts in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..60), 0..6),
             number in any::<f64>(),
         ) {
@@ -203,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn raw_has_three_sizes() {
+    fn raw_uses_three_header_sizes() {
         let head = |length: usize| {
             let mut out = Vec::new();
             RawWriter(&mut out).bytes(&vec![0; length]);

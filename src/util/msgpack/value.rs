@@ -1,8 +1,8 @@
-//! MsgPack values of Serf's protocols, for reading any form and writing the RPC protocol's form.
+//! Lenient MessagePack value types for Serf's protocols.
 //!
-//! Reading accepts the forms of all clients: text and bytes may be str or bin, and nil means a field's zero value. A
-//! [`Payload`] may also be a list of numbers, as languages without a type for bytes send it. Writing produces the same
-//! bytes as Serf: an empty byte string is nil.
+//! Deserialization accepts every representation that clients use: strings and bytes may be str or bin, and nil stands for a
+//! field's zero value. A [`Payload`] may also be an array of integers, as sent by languages without a byte string type.
+//! Serialization matches Serf byte for byte, so an empty byte string becomes nil.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -13,17 +13,17 @@ use serde::ser::{Serialize, Serializer};
 
 use crate::util::lossless;
 
-/// Text: str, bin, or nil for an empty text. Bytes that are not UTF-8 are in the form of [`lossless`].
+/// A string decoded from str, bin or nil (empty). Invalid UTF-8 is preserved using the [`lossless`] encoding.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Text<'a>(pub Cow<'a, str>);
 
 impl<'a> Text<'a> {
-    /// A static text.
+    /// Wraps a borrowed string.
     pub const fn new(text: &'a str) -> Self {
         Self(Cow::Borrowed(text))
     }
 
-    /// An owned text.
+    /// Converts the value into an owned string.
     #[must_use]
     pub fn into_owned(self) -> String {
         self.0.into_owned()
@@ -38,22 +38,24 @@ impl Deref for Text<'_> {
     }
 }
 
-/// Bytes: bin, str, or nil for none. Written as nil if empty.
+/// A byte string decoded from bin, str or nil (empty). An empty value is encoded as nil.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Bytes<'a>(pub &'a [u8]);
 
-/// The payload of a client's event, query or answer: bytes, or a list of numbers from 0 to 255 in which
-/// nil means 0, or nil for none. Written as nil only if `None`.
+/// The payload of a client's event, query or response.
+///
+/// Decoded from a byte string, from an array of integers from 0 to 255 (where a nil element means 0), or from nil. Only `None`
+/// is encoded as nil.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Payload<'a>(pub Option<Cow<'a, [u8]>>);
 
 impl Payload<'_> {
-    /// These bytes, or nil if there are none, as Serf's clients send them.
+    /// Wraps `bytes`, mapping an empty slice to nil as Serf's clients do.
     pub fn unless_empty(bytes: &[u8]) -> Payload<'_> {
         Payload(Some(Cow::Borrowed(bytes)).filter(|bytes| !bytes.is_empty()))
     }
 
-    /// The bytes; empty for nil.
+    /// Returns the payload bytes, which are empty for nil.
     pub fn bytes(&self) -> &[u8] {
         self.0.as_deref().unwrap_or_default()
     }
@@ -65,7 +67,7 @@ impl<'a> From<&'a [u8]> for Payload<'a> {
     }
 }
 
-/// Reads nil as the zero value.
+/// Deserializes nil as the type's default value.
 pub(crate) fn or_zero<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
@@ -74,7 +76,7 @@ where
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
-/// Writes nil for an empty list, as Go encodes a nil slice.
+/// Serializes an empty list as nil, matching Go's encoding of a nil slice.
 pub(crate) fn nil_if_empty<T: Serialize, S: Serializer>(
     items: &[T],
     serializer: S,

@@ -2,7 +2,7 @@ use simple_dns::Packet;
 
 use super::*;
 
-/// A message with one question, whose name is written like this.
+/// Builds a message with a single question for the given wire-format name.
 fn asking(name: &[u8]) -> Vec<u8> {
     let header = [0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     [&header[..], name, &[0, 1, 0, 1]].concat()
@@ -13,9 +13,9 @@ fn read(message: &[u8]) -> Option<Question> {
 }
 
 #[test]
-fn names_are_as_long_as_dns_allows() {
+fn name_length_limits_are_enforced() {
     let label = |length: usize| [&[length as u8][..], &vec![b'a'; length]].concat();
-    // 3 * 64 + 62 and the zero.
+    // 3 * 64 + 62 bytes, plus the terminating zero.
     let longest = [label(63).repeat(3), label(61), vec![0]].concat();
     for (name, valid) in [
         (longest.clone(), true),
@@ -41,7 +41,7 @@ fn names_are_as_long_as_dns_allows() {
 }
 
 #[test]
-fn pointers_lead_back_to_labels() {
+fn compression_pointers_must_point_backward() {
     let mut message = asking(b"\x03web\x04serf\0");
     let end = message.len() as u8;
     let mut ask = |name: &[u8]| {
@@ -55,11 +55,11 @@ fn pointers_lead_back_to_labels() {
     };
     assert_eq!(ask(&[0xc0, 12]), Name::from_text("web.serf"));
     assert_eq!(ask(b"\x02db\xc0\x10"), Name::from_text("DB.Serf"));
-    assert_eq!(ask(&[0xc0, end]), None, "itself");
-    assert_eq!(ask(&[0xc0, end + 6]), None, "further on");
-    assert_eq!(ask(&[0xc0]), None, "half a pointer");
+    assert_eq!(ask(&[0xc0, end]), None, "self-referential pointer");
+    assert_eq!(ask(&[0xc0, end + 6]), None, "forward pointer");
+    assert_eq!(ask(&[0xc0]), None, "truncated pointer");
     assert_eq!(ask(&[0x80, 12]), None, "neither label nor pointer");
-    // Each points to the one before.
+    // Build a chain in which each pointer refers to the previous pointer.
     let mut chain = asking(&[0]);
     let first = chain.len() as u16;
     for at in 0..200 {
@@ -74,7 +74,7 @@ fn pointers_lead_back_to_labels() {
 }
 
 #[test]
-fn names_are_compared_without_case_and_by_labels() {
+fn names_compare_case_insensitively_by_label() {
     let name = |text| Name::from_text(text).unwrap();
     assert_eq!(name("Web1.Serf"), name("wEB1.sERF"));
     assert_ne!(name("web1.serf"), name("web.1serf"));
@@ -86,7 +86,7 @@ fn names_are_compared_without_case_and_by_labels() {
 }
 
 #[test]
-fn a_message_is_read_as_it_was_written_and_as_others_read_it() {
+fn message_round_trips_and_parses_with_simple_dns() {
     let name = |text| Name::from_text(text).unwrap();
     let question = Question {
         name: name("_http._tcp.Web.serf"),
@@ -122,7 +122,9 @@ fn a_message_is_read_as_it_was_written_and_as_others_read_it() {
         1,
         &service
     ));
-    let host = writer.place_of_last(&name("n1.node.serf")).unwrap();
+    let host = writer
+        .offset_of_trailing_name(&name("n1.node.serf"))
+        .unwrap();
     assert!(writer.record(
         Section::Additional,
         Owner::At(host),
@@ -130,7 +132,7 @@ fn a_message_is_read_as_it_was_written_and_as_others_read_it() {
         1,
         &records[1]
     ));
-    // A record that does not fit leaves nothing.
+    // A record that does not fit leaves the message unchanged.
     let large = Data::Other(kind::TXT, vec![0; writer.room()].into());
     assert!(!writer.record(Section::Additional, asked, INTERNET, 1, &large));
     let bytes = writer.finish();

@@ -5,7 +5,7 @@ use crate::util::msgpack::decode;
 use crate::wire::encode::push_member;
 
 #[test]
-fn members_as_the_reference_sends_them() {
+fn member_encoding_matches_serf() {
     let bytes: &[u8] =
         b"\x81\xa7Members\x91\x8b\xa4Addr\xc4\x04\x7f\x00\x00\x01\xabDelegateCur\x05\
         \xabDelegateMax\x05\xabDelegateMin\x02\xa4Name\xa2n1\xa4Port\xcdF\x1a\xabProtocolCur\x02\
@@ -69,7 +69,7 @@ fn decoding_is_liberal() {
         }
     );
     assert!(decode::<RequestHeader<'_>>(b"\x81\xa3Seq\xff").is_err());
-    // Go encodes a map that was never made as nil.
+    // Go encodes an uninitialized map as nil.
     let request: MembersFilteredRequest<'_> = decode(b"\x81\xa4Tags\xc0").unwrap();
     assert_eq!(request, MembersFilteredRequest::default());
 }

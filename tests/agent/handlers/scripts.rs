@@ -1,4 +1,4 @@
-//! Handlers as people write them. Each runs beside Serf's and must leave the same file and the same answers.
+//! Realistic handler scripts. Each runs under both Serf and serfling, and must produce the same output file and query responses.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -13,26 +13,26 @@ use crate::common::agent::{Agent, Kind, Surroundings, free_port};
 use crate::common::raw::RawClient;
 use crate::common::{PATIENCE, wait_for};
 
-/// What happens to an agent, in this order and without waiting in between.
+/// An input to the agent. Steps run in order, with no delay between them.
 enum Step {
     /// A user event with this name and payload.
     Event(&'static str, &'static str),
-    /// A query with this name, and its answer.
+    /// A query with this name, and the expected response.
     Query(&'static str, Option<&'static str>),
 }
 use Step::{Event, Query};
 
 struct Case {
     about: &'static str,
-    /// Scripts beside the agent: name and text.
+    /// Scripts in the agent's working directory, as name and content.
     files: &'static [(&'static str, &'static str)],
     handlers: &'static [&'static str],
     steps: &'static [Step],
-    /// The content of the file `out` at the end.
+    /// The expected final content of the file `out`.
     out: &'static str,
 }
 
-/// Starts an agent in its own folder, after these shell commands. Handlers find its program in `$SERF` and its address in
+/// Starts an agent in its own directory, after running `shell`. Handlers find the binary in `$SERF` and the RPC address in
 /// `$RPC`.
 fn start(kind: Kind, shell: &str, files: &[(&str, &str)], handlers: &[&str]) -> Agent {
     let folder = tempfile::tempdir().unwrap();
@@ -55,10 +55,10 @@ fn start(kind: Kind, shell: &str, files: &[(&str, &str)], handlers: &[&str]) -> 
     let handlers = handlers.iter().map(|text| format!("-event-handler={text}"));
     let handlers: Vec<String> = handlers.collect();
     let handlers: Vec<&str> = handlers.iter().map(String::as_str).collect();
-    Agent::start_among(folder, kind, &handlers, surroundings, ports)
+    Agent::start_in_environment(folder, kind, &handlers, surroundings, ports)
 }
 
-/// The agent's answer to a query, or `None` if there is none in time.
+/// The agent's response to a query, or `None` on timeout.
 fn answer(client: &mut Client, name: &str, timeout: Duration) -> Option<String> {
     let request = QueryRequest {
         name: name.into(),
@@ -69,7 +69,7 @@ fn answer(client: &mut Client, name: &str, timeout: Duration) -> Option<String> 
     let replies = client.query(&request).unwrap();
     loop {
         match client.next(&replies, Some(PATIENCE)).unwrap().unwrap() {
-            // At the deadline Serf may report answers from nobody.
+            // At the deadline, Serf may report responses with an empty sender.
             QueryReply::Response { from, payload } if !from.is_empty() => {
                 return Some(String::from_utf8(payload).unwrap());
             }
@@ -105,7 +105,7 @@ fn try_out(kind: Kind, case: &Case) {
     assert_eq!(read(&out), case.out, "{about}\n{}", agent.log());
 }
 
-/// Edits a file as load balancers' handlers do: reads it, takes its time, and replaces it.
+/// A slow read-modify-write of a file, as in handlers that configure a load balancer.
 const EDIT: &str = "#!/bin/sh\ntouch out\ngrep -v \"^$1\\$\" out > $$\nsleep 0.05\n[ $0 = ./add ] && echo $1 >> $$\nmv $$ out\n";
 
 const CASES: &[Case] = &[
@@ -270,7 +270,7 @@ const CASES: &[Case] = &[
 ];
 
 #[test]
-fn scripts_do_the_same_as_with_the_reference() {
+fn handler_scripts_behave_as_in_serf() {
     std::thread::scope(|scope| {
         for kind in Kind::BOTH {
             scope.spawn(move || {
@@ -282,7 +282,7 @@ fn scripts_do_the_same_as_with_the_reference() {
     });
 }
 
-/// Processes of a test, which end with it.
+/// An agent whose handlers' background processes are killed on drop.
 struct Group(Agent);
 
 impl Drop for Group {
@@ -294,13 +294,13 @@ impl Drop for Group {
     }
 }
 
-/// Prints for ever.
+/// A server that prints forever.
 const SERVER: &str =
     "#!/bin/sh\necho $$ >> pids\nwhile echo serving; do sleep 0.05; done\necho died >> out\n";
 
-/// Serf waits for ever for the first server.
+/// Serf would block forever on the first server.
 #[test]
-fn servers_live_on_and_the_next_events_are_handled() {
+fn background_servers_survive_and_do_not_block_later_events() {
     let handlers = [
         "user:plain=./server & echo started",
         "user:nohup=nohup ./server &",
@@ -321,7 +321,7 @@ fn servers_live_on_and_the_next_events_are_handled() {
     assert!(answer.contains("serving\nserving\n"), "{answer}");
     let pids = file("pids");
     assert_eq!(pids.lines().count(), 5);
-    // More than a pipe holds: each has printed since its shell has ended.
+    // Each server has kept printing since its shell exited, and must still be running.
     client.user_event("plain", b"", false).unwrap();
     wait_for("one more is started", || file("pids").lines().count() == 6);
     for pid in pids.lines() {
@@ -329,7 +329,7 @@ fn servers_live_on_and_the_next_events_are_handled() {
     }
 }
 
-/// With Serf, which reads no more then, the handler dies of what it prints.
+/// Under Serf, the output pipe closes when the agent exits, so the handler dies on its next write.
 #[test]
 fn a_handler_restarts_its_agent() {
     let restart = "#!/bin/sh\n\
@@ -353,7 +353,7 @@ fn a_handler_restarts_its_agent() {
     assert_eq!(&*agent.0.connect().members().unwrap()[0].name, "again");
 }
 
-/// Jobs wait until this named pipe is open for writing.
+/// A named pipe that blocks jobs until it is opened for writing.
 struct Gate(PathBuf);
 
 impl Gate {
@@ -363,16 +363,17 @@ impl Gate {
     }
 }
 
-/// No job outlives a test that fails.
+/// Releases the jobs, so that none outlives a failed test.
 impl Drop for Gate {
     fn drop(&mut self) {
         let _ = self.open();
     }
 }
 
-/// Each job holds a pipe until it ends. Beyond a part of the descriptors, other processes read these.
+/// Each job keeps a pipe open until it exits. Beyond a fraction of the file descriptor limit, the agent hands these pipes to
+/// other processes to drain.
 #[test]
-fn jobs_in_the_background_take_few_descriptors() {
+fn background_jobs_use_bounded_file_descriptors() {
     const JOBS: usize = 200;
     let job = "user=(: < gate; echo ended; echo ended >> out) &";
     let agent = start(Kind::Serfling, "mkfifo gate; ulimit -n 128", &[], &[job]);
@@ -387,13 +388,13 @@ fn jobs_in_the_background_take_few_descriptors() {
         client.user_event(&number.to_string(), b"", false).unwrap();
     }
     wait_for("all have started", || {
-        // An eighth of the limit is for them. Starting a command takes some more.
+        // The pipes may use an eighth of the limit. Spawning a command needs a few more descriptors.
         assert!(descriptors() < before + 32);
         counter(&mut client, "started") == JOBS as u64 && counter(&mut client, "running") == 0
     });
     assert!(descriptors() >= before + 16);
     assert_eq!(agent.log().matches("holding output pipes open").count(), 1);
-    // The gate stays open for jobs that have not come to it yet.
+    // Keep the gate open for jobs that have not reached it yet.
     let _open = gate.open().unwrap();
     let out = agent.folder().join("out");
     wait_for("all have printed and ended", || {

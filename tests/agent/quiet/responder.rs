@@ -1,4 +1,4 @@
-//! Answers multicast DNS on the loopback interface, as a node would.
+//! A fake node that responds to mDNS questions on the loopback interface.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 
@@ -36,7 +36,7 @@ impl Responder {
         }
     }
 
-    /// Waits until a node asks for others. Returns the address for the answer.
+    /// Waits for a discovery question. Returns the address to respond to.
     pub(super) fn wait_question(&self) -> SocketAddr {
         let service = Name::new_unchecked(&self.service);
         let mut buffer = [0; 9000];
@@ -55,7 +55,7 @@ impl Responder {
         }
     }
 
-    /// Answers with a node at this port of the loopback address.
+    /// Responds with a node at this port of the loopback address.
     pub(super) fn answer(&self, to: SocketAddr, port: u16) {
         let instance = format!("other.{}", self.service);
         let instance = Name::new_unchecked(&instance);

@@ -1,10 +1,10 @@
-//! What a client of the DNS port can do.
+//! Attacks by a client of the DNS port.
 
 use std::time::Duration;
 
 use crate::case::Case;
 
-/// All records of `all.serf`.
+/// A question for all records of `all.serf`.
 const QUESTION: &[u8] = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x03all\x04serf\0\0\xff\0\x01";
 /// A question for a name with this many labels of one byte.
 fn endless(labels: usize) -> Vec<u8> {
@@ -12,7 +12,7 @@ fn endless(labels: usize) -> Vec<u8> {
     [header, &*b"\x01a".repeat(labels), b"\0\0\x01\0\x01"].concat()
 }
 
-/// How long clients stay that do nothing.
+/// How long idle clients stay connected.
 const STAY: Duration = Duration::from_millis(300);
 
 pub(crate) const CASES: &[Case] = &[

@@ -1,4 +1,4 @@
-//! What a client of the HTTP port can do.
+//! Attacks by a client of the HTTP port.
 
 use std::io::Write;
 use std::net::{Shutdown, TcpStream};
@@ -8,7 +8,7 @@ use crate::case::Case;
 use crate::stage::{Stage, fresh};
 
 const CLIENTS: usize = 128;
-/// How long clients stay that do nothing.
+/// How long idle clients stay connected.
 const STAY: Duration = Duration::from_millis(300);
 
 pub(crate) const CASES: &[Case] = &[
@@ -77,7 +77,7 @@ pub(crate) const CASES: &[Case] = &[
         },
     },
     Case {
-        // The node keeps the newest events for others.
+        // The node retains recent events for replay.
         name: "256 streams of events over HTTP that never read",
         keeps_mib: 4,
         attack: |stage| {
@@ -101,7 +101,7 @@ fn get(path: &str) -> String {
     format!("GET {path} HTTP/1.1\r\nHost: ::1\r\n\r\n")
 }
 
-/// Clients that all say this, and do nothing else.
+/// Connects clients that each send `text` and then stay idle.
 fn clients(stage: &Stage, text: &str) -> Vec<TcpStream> {
     let connect = |_| stage.connect_http(text.as_bytes());
     (0..CLIENTS).filter_map(connect).collect()

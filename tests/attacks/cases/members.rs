@@ -1,4 +1,4 @@
-//! Attacks by a member that answers probes correctly, and lies.
+//! Attacks by a malicious member that acks probes correctly but forges other messages.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -236,12 +236,12 @@ fn ask(stage: &Stage, name: &str) {
     }
 }
 
-/// Makes the attacked agent join a lying member.
+/// Makes the attacked agent join a malicious member.
 fn join_liar(stage: &Stage, lies: Lies) {
     let liar = Liar::join(stage, lies);
     let addresses = list([format!("127.0.0.1:{}", liar.port)]);
     let body = map([("Existing", addresses), ("Replay", false.into())]);
-    // Do not wait for the end, which may take long.
+    // Do not wait for the joins to complete, which may take a long time.
     let mut clients: Vec<_> = (0..5).map(|_| stage.victim.client()).collect();
     for client in &mut clients {
         client.send("join", Some(body.clone()));
@@ -249,7 +249,7 @@ fn join_liar(stage: &Stage, lies: Lies) {
     let _ = clients[0].try_read(Duration::from_millis(500));
 }
 
-/// Sends this state as the answer to any push/pull. Whoever can read it has the key.
+/// Responds to any push/pull with this state, encrypted with the cluster's key.
 fn answer_state(mut stream: TcpStream, state: &[u8]) {
     let envelope = crate::stage::envelope(true);
     let bytes = crate::stage::seal_answer(&envelope, state);
@@ -258,7 +258,7 @@ fn answer_state(mut stream: TcpStream, state: &[u8]) {
     let _ = stream.read_to_end(&mut Vec::new());
 }
 
-/// Answers to a key query under different names, with messages or keys of this length.
+/// Responses to a key query under spoofed names, with about `bytes` bytes of keys and messages each.
 fn key_answers(heard: &Heard, count: u32, bytes: usize) -> Vec<Vec<u8>> {
     if heard.name != "_serf_list-keys" {
         return Vec::new();

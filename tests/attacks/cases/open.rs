@@ -1,4 +1,4 @@
-//! Attacks by a stranger on a gossip port without a key.
+//! Attacks by a non-member on an unencrypted gossip port.
 
 use std::io::Write;
 use std::net::{TcpStream, UdpSocket};
@@ -23,7 +23,7 @@ pub(crate) const CASES: &[Case] = &[
     Case {
         name: "a query with 33 filters that are dear",
         keeps_mib: 0,
-        attack: dear_query,
+        attack: send_expensive_queries,
     },
     Case {
         name: "a packet with 692 queries that all have a filter to refuse",
@@ -48,7 +48,7 @@ pub(crate) const CASES: &[Case] = &[
     },
     Case {
         name: "16,384 queries that last for centuries",
-        // Queries are kept for an hour, so that they can be answered.
+        // Received queries are kept for an hour, so that clients can still respond.
         keeps_mib: 8,
         attack: |stage| {
             let query = |i| {
@@ -81,7 +81,7 @@ pub(crate) const CASES: &[Case] = &[
     },
     Case {
         name: "8 states of 7 MB of events",
-        // The latest are kept for nodes that join.
+        // Recent events are retained for joining nodes.
         keeps_mib: 2,
         attack: |stage| {
             for _ in 0..8 {
@@ -121,7 +121,7 @@ pub(crate) const CASES: &[Case] = &[
         attack: |stage| {
             let long = map([("", Value::Array(vec![Value::Nil; 64_000]))]);
             let mut nodes = vec![long; 128];
-            // Otherwise it would not be for this agent.
+            // The state must list this agent, or it would be discarded.
             nodes.push(node_state("n1", NOWHERE, 0, 0));
             let nodes = compressed(&push_pull(&nodes, b""));
             for _ in 0..20 {
@@ -144,7 +144,7 @@ pub(crate) const CASES: &[Case] = &[
     },
     Case {
         name: "20,000 nodes with a hundred tags each",
-        // Members are kept until they have failed and were removed.
+        // Members are kept until they have failed and been reaped.
         keeps_mib: 24,
         attack: |stage| {
             let tags = (0..100).map(|at| (format!("{at:02}").into(), "".into()));
@@ -161,7 +161,7 @@ pub(crate) const CASES: &[Case] = &[
                 message(ALIVE, fields)
             };
             stage.packets((0..20_000).map(tagged));
-            // They are suspected and fail, as others do.
+            // The spoofed members are suspected and declared failed like any other member.
             std::thread::sleep(Duration::from_secs(1));
         },
     },
@@ -243,12 +243,12 @@ pub(crate) const CASES: &[Case] = &[
     },
     Case {
         name: "20,000 invented members",
-        // Members are kept until they have failed and were removed.
+        // Members are kept until they have failed and been reaped.
         keeps_mib: 16,
         attack: |stage| {
             let invented = |i| alive(&format!("invented{i}"), NOWHERE, 1, "web");
             stage.packets((0..20_000).map(invented));
-            // They are suspected and fail, as others do.
+            // The spoofed members are suspected and declared failed like any other member.
             std::thread::sleep(Duration::from_secs(1));
         },
     },
@@ -572,7 +572,7 @@ pub(crate) const FLOODS: &[Case] = &[
         attack: |stage| {
             let time = 1000 * fresh();
             stage.packets([intent(LEAVE, "p1", time)]);
-            // It answers this one with a join at the next time, so it does not answer the other.
+            // The peer refutes this intent with a join at the next Lamport time, so it does not refute the first intent.
             let socket = UdpSocket::bind("127.0.0.1:0").expect("a socket");
             let peer = ("127.0.0.1", stage.peers[0].gossip_port);
             let earlier = stage.seal(&intent(LEAVE, "p1", time - 1));
@@ -618,8 +618,8 @@ pub(crate) fn many_queries(expression: &str) -> Vec<u8> {
     compressed(&compound(&parts))
 }
 
-/// One packet with as many expensive filters as fit.
-pub(super) fn dear_query(stage: &Stage) {
+/// Sends packets that each hold as many expensive filters as fit.
+pub(super) fn send_expensive_queries(stage: &Stage) {
     for _ in 0..10 {
         let filter = |i| tag_filter(&format!("\\w{{500}}{}", i + fresh()));
         stage.packets([query_of(
@@ -630,7 +630,7 @@ pub(super) fn dear_query(stage: &Stage) {
     }
 }
 
-/// Packets that each could cause a log line.
+/// Sends malformed packets, each of which could cause a log line.
 pub(super) fn nonsense(stage: &Stage) {
     let packet = |i: u32| {
         let byte = |at: u32| (i.wrapping_mul(131).wrapping_add(at * at) >> 3) as u8;

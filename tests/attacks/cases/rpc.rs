@@ -81,7 +81,7 @@ pub(crate) const CASES: &[Case] = &[
     },
     Case {
         name: "16,384 queries that last for centuries",
-        // Queries are kept for an hour, so that they can be answered.
+        // Received queries are kept for an hour, so that clients can still respond.
         keeps_mib: 8,
         attack: |stage| {
             stage.requests((0..16_384).map(|_| query(i64::MAX, &[], Vec::new())));
@@ -283,7 +283,7 @@ pub(crate) const CASES: &[Case] = &[
                 ]);
                 ("force-leave", body)
             };
-            // Each takes as long as the change needs to spread.
+            // Each request takes as long as its broadcast, so use many connections.
             for i in 0..50 {
                 let requests = requests_of((100 * i..100 * (i + 1)).map(leave));
                 drop(stage.connect(&[hello(), requests].concat()));

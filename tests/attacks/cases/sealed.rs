@@ -1,4 +1,4 @@
-//! Attacks on a gossip port with encryption, with and without the key.
+//! Attacks on an encrypted gossip port, with and without the encryption key.
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ pub(crate) const CASES: &[Case] = &[
     Case {
         name: "with the key: a query with 33 filters that are dear",
         keeps_mib: 0,
-        attack: open::dear_query,
+        attack: open::send_expensive_queries,
     },
     Case {
         name: "with the key: keys to use and remove that nobody has",
@@ -156,7 +156,7 @@ fn internal(stage: &Stage, name: &str, key: &[u8]) -> Vec<u8> {
     let payload = message(7, [("Key", key.into())]);
     let mut query = query(stage, name);
     query.payload = &payload;
-    // Only the attacked agent may answer, as the others would keep all keys.
+    // Target only the attacked agent, because the peers would otherwise keep all the keys.
     query.filters = vec![node_filter("n1")];
     query.encode()
 }

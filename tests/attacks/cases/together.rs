@@ -1,4 +1,4 @@
-//! A hundred clients that each send one expensive request, all at the same moment.
+//! A hundred clients that each send one expensive request at the same time.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -13,7 +13,7 @@ use crate::stage::{Stage, fresh};
 use crate::wire::list;
 
 const CLIENTS: usize = 100;
-/// How long clients stay whose answers take as long as a look-up.
+/// How long clients stay connected if their response depends on name resolution.
 const STAY: Duration = Duration::from_millis(500);
 
 pub(crate) const CASES: &[Case] = &[
@@ -83,16 +83,16 @@ pub(crate) const CASES: &[Case] = &[
     },
 ];
 
-/// Sends the same command with a body for each client. `waits` tells whether they wait for the answers.
+/// Sends `command` from every client, each with its own body. `waits` selects whether the clients wait for the responses.
 fn rpc(stage: &Stage, command: &str, body: impl Fn(usize) -> Value, waits: bool) {
     let hello = request("handshake", 0, Some(&map([("Version", 1.into())])));
     let connect = |_| {
         let mut client = stage.connect(&hello)?;
-        // A client that ends with unread bytes is gone at once, and so is what it waits for.
+        // Closing with unread bytes resets the connection, which immediately cancels the pending request.
         (!waits || read(&mut client)).then_some(client)
     };
     let requests = (0..CLIENTS).map(|at| request(command, 1, Some(&body(at))));
-    say_at_once(
+    send_simultaneously(
         (0..CLIENTS).filter_map(connect).collect(),
         requests.collect(),
         waits,
@@ -102,10 +102,10 @@ fn rpc(stage: &Stage, command: &str, body: impl Fn(usize) -> Value, waits: bool)
 fn http(stage: &Stage, text: impl Fn(usize) -> String) {
     let clients = (0..CLIENTS).filter_map(|_| stage.connect_http(b""));
     let requests = (0..CLIENTS).map(|at| text(at).into_bytes());
-    say_at_once(clients.collect(), requests.collect(), true);
+    send_simultaneously(clients.collect(), requests.collect(), true);
 }
 
-fn say_at_once(mut clients: Vec<TcpStream>, requests: Vec<Vec<u8>>, waits: bool) {
+fn send_simultaneously(mut clients: Vec<TcpStream>, requests: Vec<Vec<u8>>, waits: bool) {
     assert_eq!(clients.len(), CLIENTS, "all are served");
     for (client, request) in clients.iter_mut().zip(requests) {
         let _ = client.write_all(&request);
@@ -120,7 +120,7 @@ fn say_at_once(mut clients: Vec<TcpStream>, requests: Vec<Vec<u8>>, waits: bool)
     }
 }
 
-/// Whether the beginning of an answer comes.
+/// Whether any bytes of a response arrive.
 fn read(client: &mut TcpStream) -> bool {
     client.set_read_timeout(Some(PATIENCE)).unwrap();
     client.read(&mut [0; 4096]).is_ok_and(|count| count > 0)

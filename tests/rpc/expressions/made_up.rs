@@ -1,9 +1,9 @@
-//! Generates random expressions.
+//! Generates random regular expressions.
 
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-/// Parts for expressions without any structure.
+/// Fragments for unstructured, often invalid expressions.
 const PIECES: &[&str] = &[
     "a",
     "b",
@@ -93,7 +93,7 @@ const PIECES: &[&str] = &[
     "z-a",
 ];
 
-/// Parts for valid expressions.
+/// Atoms for well-formed expressions.
 const ATOMS: &[&str] = &[
     "a",
     "b",
@@ -144,7 +144,7 @@ const ATOMS: &[&str] = &[
     "&&",
 ];
 
-/// Parts of a set.
+/// Items of a character class.
 const MEMBERS: &[&str] = &[
     "a",
     "b-w",
@@ -176,7 +176,7 @@ const COUNTS: &[&str] = &[
     "*", "+", "?", "{2}", "{1,2}", "{0}", "{2,}", "{0,3}", "*?", "{,2}", "{33}",
 ];
 
-/// An expression of either kind.
+/// Generates an unstructured or a well-formed expression.
 pub(crate) fn expression(rng: &mut StdRng) -> String {
     let mut out = String::new();
     if rng.random_ratio(1, 3) {

@@ -1,4 +1,4 @@
-//! The conditions that must hold: at every step, after all faults have ended, and in the final silence.
+//! Invariants that are checked at every step, after all faults have stopped, and once the cluster is idle.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -12,13 +12,13 @@ use crate::client::{Client, Subscription};
 use crate::ledger::ProcessId;
 
 /// Time limit for the cluster to recover.
-const REST_MAX: Duration = Duration::from_secs(900);
+const RECOVERY_TIME_MAX: Duration = Duration::from_secs(900);
 /// Longer than any query, suspicion or stream.
 const QUIET: Duration = Duration::from_secs(90);
 /// Timers of an idle node: a probe with its two deadlines, push/pull, gossip, reap and reconnect.
-const TIMERS_AT_REST_MAX: usize = 8;
-/// Streams with which a node looks for those that stay away.
-const LOOKING_MAX: usize = 16;
+const IDLE_TIMERS_MAX: usize = 8;
+/// Maximum number of streams that a node uses to reconnect to absent members.
+const RECONNECT_STREAMS_MAX: usize = 16;
 
 /// So many records fit into the queue of a client.
 const RECORDS_AT_ONCE_MAX: usize = 1000;
@@ -31,15 +31,16 @@ impl Chaos {
             return self.assert_apart();
         }
         loop {
-            let written = self.have_clients_write(node);
+            let written = self.pump_client_requests(node);
             self.world.settle(node);
             let quiet = !self.handle_all(node) && !written;
             let Some(process) = self.world.get_mut(node) else {
                 return;
             };
             let id = (node, process.run);
-            self.ledger.look_at_clocks(id, self.world.serf(node));
-            let read = self.have_clients_read(node);
+            self.ledger
+                .assert_clocks_monotonic(id, self.world.serf(node));
+            let read = self.pump_client_responses(node);
             if quiet && !read {
                 return;
             }
@@ -101,8 +102,8 @@ impl Chaos {
                 {
                     let names: Vec<_> = event.members.iter().map(|m| &*m.name).collect();
                     self.trace(format_args!("n{} takes {names:?} for failed", id.0));
-                    // A node that has left may be reported as failed by nodes that missed the leave, and so may the old
-                    // address of one that has moved.
+                    // A node that has left may be reported as failed by nodes that missed the leave. The same applies to the old
+                    // address of a node that has moved.
                     let runs = |member: &Member| {
                         let addr = SocketAddr::new(member.addr, member.port);
                         let number = member.name[1..].parse();
@@ -127,7 +128,7 @@ impl Chaos {
                 outcome,
             }) => {
                 if let Outcome::Keys { report, error } = &outcome {
-                    self.handle_of_keys(id, operation_id, report, error.as_ref());
+                    self.handle_key_report(id, operation_id, report, error.as_ref());
                 }
                 if self.leaves.remove(&(id, operation_id)) {
                     self.trace(format_args!("n{} has left", id.0));
@@ -139,7 +140,7 @@ impl Chaos {
                     self.after(5 * SECOND, Later::Join(id));
                 }
             }
-            // Answers to queries of closed clients, and events that need real sockets.
+            // Responses to queries of disconnected clients, and events that need real sockets.
             _ => {}
         }
     }
@@ -147,7 +148,7 @@ impl Chaos {
 
 /// Checks at the end.
 impl Chaos {
-    /// Ends all faults. Then all nodes must agree, and everything that was promised must have happened.
+    /// Stops all faults. All nodes must then converge, and every guarantee must have been met.
     pub(super) fn rest(&mut self) {
         self.resting = true;
         self.world.network.heal();
@@ -172,18 +173,18 @@ impl Chaos {
             }
         }
         self.settle_keys();
-        self.summary.rest = self.get_well();
+        self.summary.rest = self.wait_for_recovery();
         let totals = self.history.totals;
         (self.summary.deliveries, self.summary.lost) = (totals.delivered, totals.reported);
     }
 
     /// Waits until the cluster has recovered. Returns how long that took.
-    pub(super) fn get_well(&mut self) -> Duration {
+    pub(super) fn wait_for_recovery(&mut self) -> Duration {
         let begin = self.world.now;
         while let Some(wrong) = self.unwell() {
             assert!(
-                self.world.now - begin < REST_MAX,
-                "it does not get well: {wrong}"
+                self.world.now - begin < RECOVERY_TIME_MAX,
+                "the cluster did not recover: {wrong}"
             );
             self.pass(5 * SECOND);
         }
@@ -209,7 +210,7 @@ impl Chaos {
         wrong.or_else(|| self.history.unreported_loss())
     }
 
-    /// A stream that lacks events of its node.
+    /// Describes a client's stream that lags behind its node's events, if any.
     fn behind(&self, client: &Client) -> Option<String> {
         if client.was_stalled {
             return None;
@@ -224,12 +225,12 @@ impl Chaos {
         })
     }
 
-    /// Closes all clients. The nodes must then free everything that they held for them and for each other.
+    /// Closes all clients. The nodes must then free all state held for clients and peers.
     pub(super) fn go_quiet(&mut self) {
         let keys: Vec<_> = self.clients.keys().copied().collect();
         keys.into_iter().for_each(|key| self.vanish(key));
         self.pass(QUIET);
-        // Within a few moments there must be one without probes and push/pulls.
+        // Wait for an instant at which no probe or push/pull is in flight.
         let begin = self.world.now;
         while let Some(wrong) = self.holding() {
             assert!(
@@ -248,16 +249,16 @@ impl Chaos {
                 return Some(format!("n{node} holds {held:?}"));
             }
             let held = process.hub.cluster().gauges();
-            // The others look for those that stay away, for ever.
+            // Nodes keep trying to reconnect to absent members.
             let streams = held.gossip.streams + held.gossip.joins;
-            let nothing = streams.saturating_sub(2 * LOOKING_MAX)
+            let nothing = streams.saturating_sub(2 * RECONNECT_STREAMS_MAX)
                 + held.gossip.relays
                 + held.gossip.merges
                 + held.gossip.broadcasts
                 + held.gossip.held_bytes
                 + held.held;
             let timers = held.gossip.timers;
-            (nothing > 0 || timers > TIMERS_AT_REST_MAX + streams)
+            (nothing > 0 || timers > IDLE_TIMERS_MAX + streams)
                 .then(|| format!("n{node} holds {held:?}"))
         })
     }

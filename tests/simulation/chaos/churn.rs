@@ -1,8 +1,7 @@
-//! Simulates hours of normal operation: nodes join, leave, fail, return and change their tags, with a fault or two per
-//! minute.
+//! A soak test that simulates hours of normal operation: nodes join, leave, fail, restart and change their tags, with one or two
+//! faults per minute.
 //!
-//! From time to time all changes stop. Then the cluster must recover, and nodes may not hold more than they did the
-//! first time.
+//! The churn pauses periodically. The cluster must then recover, and memory use must stay close to its level at the first pause.
 
 use std::time::Duration;
 
@@ -11,16 +10,16 @@ use serfling::cluster::Cluster as _;
 
 use super::{Chaos, Later, Options, Summary, TICK, Weather};
 
-/// How long changes last before a break, in a long run.
+/// Duration of churn between pauses in a long run.
 const CHANGING: Duration = Duration::from_secs(45 * 60);
-/// How long nodes remember members that are gone. It is short, so that the simulation covers the removal.
+/// How long nodes remember failed and left members. It is short so that the simulation covers reaping.
 const RETENTION: Duration = Duration::from_secs(5 * 60);
-/// Longer than it takes to remove members and intents.
+/// Longer than it takes to reap members and expire intents.
 const FORGETTING: Duration = Duration::from_secs(6 * 60);
-/// Limit for the growth of resident memory, in bytes. Buffers of events fill up, and the heap fragments.
+/// Allowed growth of resident memory, in bytes. Event buffers fill up, and the heap fragments.
 const GROWTH_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// Simulates the hours of a seed.
+/// Runs the churn simulation for one seed.
 pub(crate) fn run(options: Options) -> Summary {
     let mut chaos = Chaos::new(options);
     chaos.weather = Weather::Changing;
@@ -58,29 +57,29 @@ pub(crate) fn run(options: Options) -> Summary {
 }
 
 impl Chaos {
-    /// Decides about the changes of a tick.
+    /// Applies one tick's random changes.
     fn change(&mut self) {
         if self.chance(0.01) {
             self.connect();
         }
         if self.chance(0.05) {
-            self.have_some_client_act();
+            self.step_random_client();
         }
-        self.work_on_keys();
+        self.drive_key_rotation();
         match self.rng.random_range(0..100_000) {
             0..=79 => self.strike(),
-            80..=139 => self.have_one_leave(),
-            140..=179 => self.have_one_come(),
+            80..=139 => self.leave_random_node(),
+            140..=179 => self.add_temporary_node(),
             180..=229 => self.pause_one(),
-            230..=279 => self.spoil_network(),
+            230..=279 => self.degrade_network(),
             280..=299 if !self.divided => self.divide(),
             300..=329 => self.fill_disk(),
-            330..=333 => self.strike_many(),
+            330..=333 => self.crash_many_nodes(),
             _ => {}
         }
     }
 
-    fn have_one_leave(&mut self) {
+    fn leave_random_node(&mut self) {
         if self.world.count() < self.options.nodes * 2 / 3 {
             return;
         }
@@ -90,7 +89,7 @@ impl Chaos {
     }
 
     /// Adds a new node, which stays for a while.
-    fn have_one_come(&mut self) {
+    fn add_temporary_node(&mut self) {
         let node = self.nodes;
         self.nodes += 1;
         self.start(node);
@@ -100,7 +99,7 @@ impl Chaos {
         self.after(time, Later::Retire(id));
     }
 
-    /// Makes a node leave for good, gracefully or not.
+    /// Removes a node permanently, by either a graceful leave or a crash.
     pub(super) fn retire(&mut self, node: usize) {
         self.retired.insert(node);
         if self.rng.random() {
@@ -110,7 +109,7 @@ impl Chaos {
         }
     }
 
-    /// Stops all changes. All permanent nodes run, the cluster recovers, and members that are gone are forgotten.
+    /// Pauses the churn: starts all permanent nodes, then waits until the cluster has recovered and reaped departed members.
     fn settle(&mut self) {
         for node in self.options.nodes..self.nodes {
             self.retired.insert(node);
@@ -134,7 +133,7 @@ impl Chaos {
         self.resting = false;
     }
 
-    /// A node that still remembers members that are gone.
+    /// Describes a node that still holds state for departed members, if any.
     fn remembering(&self) -> Option<String> {
         let count = self.world.count();
         let ends = self.world.streams();

@@ -1,4 +1,4 @@
-//! The random faults of a tick, according to the current weather.
+//! Injects each tick's random faults, according to the fault profile (`Weather`).
 
 use std::time::Duration;
 
@@ -12,19 +12,19 @@ impl Chaos {
             self.connect();
         }
         if self.chance(0.3) {
-            self.have_some_client_act();
+            self.step_random_client();
         }
         if self.chance(0.002) {
             self.send_burst();
         }
-        self.work_on_keys();
+        self.drive_key_rotation();
         if self.weather == Weather::Calm {
             return;
         }
         let lossy = matches!(self.weather, Weather::Lossy | Weather::Stormy);
         let divided = matches!(self.weather, Weather::Divided | Weather::Stormy);
         if lossy && self.chance(0.01) {
-            self.spoil_network();
+            self.degrade_network();
         }
         if divided && !self.divided && self.chance(0.004) {
             self.divide();
@@ -39,11 +39,11 @@ impl Chaos {
             self.strike();
         }
         if self.weather == Weather::Stormy && self.chance(0.0005) {
-            self.strike_many();
+            self.crash_many_nodes();
         }
     }
 
-    pub(super) fn spoil_network(&mut self) {
+    pub(super) fn degrade_network(&mut self) {
         let loss = [0.0, 0.01, 0.05, 0.2][self.rng.random_range(0..4)];
         let longest = [3, 30, 200][self.rng.random_range(0..3)];
         let network = &mut self.world.network;
@@ -65,14 +65,14 @@ impl Chaos {
         let border = self.rng.random_range(1..nodes);
         for node in 0..nodes {
             match kind {
-                // A split into two parts, which may be connected by one node.
+                // A two-way partition, optionally bridged by one node.
                 0 => self.world.network.put(node, 1 + u8::from(node >= border)),
                 1 if node == border => self.world.network.put(node, 3),
                 1 => self.world.network.put(node, 1 + u8::from(node > border)),
-                // A firewall that lets only streams pass.
+                // A firewall that blocks UDP but not TCP.
                 2 if node == border => self.world.network.block_packets(node),
                 2 => {}
-                // No other node hears these.
+                // All outbound traffic of up to three nodes is dropped.
                 _ => (0..nodes)
                     .filter(|_| node >= border && node < border + 3)
                     .for_each(|other| self.world.network.block(node, other)),
@@ -119,11 +119,11 @@ impl Chaos {
         let Some(node) = self.any_up() else { return };
         self.kill(node);
         self.summary.faults += 1;
-        self.spoil_disk(node);
+        self.damage_disk(node);
         let mut time = self.seconds(0, 120);
         if self.chance(0.25) {
             self.readdress(node);
-            // Perhaps it returns before the others notice its failure.
+            // Sometimes restart before the cluster detects the failure.
             time = if self.chance(0.3) {
                 self.seconds(1, 5)
             } else {
@@ -134,7 +134,7 @@ impl Chaos {
     }
 
     /// Damages a node's files at random.
-    fn spoil_disk(&mut self, node: usize) {
+    fn damage_disk(&mut self, node: usize) {
         let fate = self.rng.random_range(0..3);
         let disk = self.world.disks.entry(node).or_default();
         match fate {
@@ -145,8 +145,8 @@ impl Chaos {
         self.history.end(node, None);
     }
 
-    /// Many or all nodes die at the same time, and return at the same time.
-    pub(super) fn strike_many(&mut self) {
+    /// Crashes many or all nodes simultaneously, and later restarts them together.
+    pub(super) fn crash_many_nodes(&mut self) {
         let up: Vec<_> = self.world.running().filter(|node| self.up(*node)).collect();
         let share = [0.2, 0.5, 1.0][self.rng.random_range(0..3)];
         self.trace(format_args!("{share} of all are struck"));

@@ -1,9 +1,9 @@
-//! An operator who replaces the cluster's encryption key: the new key is installed on every node, then used, and then
-//! the old one is removed.
+//! Simulates an operator who rotates the encryption key: install the new key on every node, make it primary, then remove the old
+//! key.
 //!
-//! A careful operator repeats each step until every running node has done it, and gives starting nodes the present
-//! keys. A careless one does neither, so some nodes are left with old keys. They are alone, and the others see them as
-//! failed, until the operator repairs their keyring files.
+//! A careful operator retries each step until every running node has applied it, and gives starting nodes the current keyring. A
+//! careless operator does neither, which leaves some nodes with outdated keys. Those nodes are isolated and reported as failed
+//! until the operator repairs their keyring files.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ use serfling::model::{ClusterError, KeyOperation, KeyReport, Operation, Operatio
 use super::{Chaos, SECOND, Weather};
 use crate::ledger::ProcessId;
 
-/// How long an operator waits for a step, and between repetitions.
+/// How long the operator waits for a step to complete, and between retries.
 const STEP_MAX: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_secs(3);
 
@@ -32,7 +32,7 @@ struct Rotation {
     old: Key,
     new: Key,
     step: Step,
-    /// The process that carries out the step, and the operation.
+    /// The process and operation that are executing the current step.
     asked: Option<(ProcessId, OperationId)>,
     at: Instant,
 }
@@ -40,7 +40,7 @@ struct Rotation {
 /// The operator's state.
 #[derive(Debug)]
 pub(super) struct Keys {
-    /// The present keys, the primary one first.
+    /// The current keyring, primary key first.
     ring: Keyring,
     careful: bool,
     rotation: Option<Rotation>,
@@ -80,7 +80,7 @@ impl Keys {
         });
     }
 
-    /// Completes a step. Returns whether it was the last one.
+    /// Advances to the next step. Returns whether the rotation is complete.
     fn go_on(&mut self) -> bool {
         let Some(rotation) = &mut self.rotation else {
             return false;
@@ -105,8 +105,8 @@ impl Keys {
 }
 
 impl Chaos {
-    /// Continues or begins the replacement of a key.
-    pub(super) fn work_on_keys(&mut self) {
+    /// Starts or continues a key rotation.
+    pub(super) fn drive_key_rotation(&mut self) {
         let now = self.world.now;
         let begins = self.chance(0.001);
         let Some(node) = self.any_up() else { return };
@@ -138,7 +138,7 @@ impl Chaos {
     }
 
     /// Handles the result of a step.
-    pub(super) fn handle_of_keys(
+    pub(super) fn handle_key_report(
         &mut self,
         id: ProcessId,
         operation_id: OperationId,
@@ -161,9 +161,8 @@ impl Chaos {
         self.trace(format_args!("that is done: {done}: {report:?}"));
     }
 
-    /// Before a node starts, a careful operator updates its keyring file. At the end of the simulation every operator
-    /// does.
-    pub(super) fn hand_out_keys(&mut self, node: usize) {
+    /// Updates a node's keyring file before it starts. A careless operator does this only at the end of the simulation.
+    pub(super) fn provision_keyring(&mut self, node: usize) {
         let Some(keys) = &self.keys else { return };
         let disk = self.world.disks.entry(node).or_default();
         if keys.careful || self.resting || disk.keyring.is_none() {
@@ -171,8 +170,8 @@ impl Chaos {
         }
     }
 
-    /// Ends the replacement. Nodes with old keys are stopped, get the present keys, and start again.
-    pub(super) fn put_keys_right(&mut self) {
+    /// Ends the rotation and restarts nodes that have outdated keys with the current keyring.
+    pub(super) fn repair_keyrings(&mut self) {
         let Some(keys) = &mut self.keys else { return };
         keys.rotation = None;
         let ring = keys.ring.clone();
@@ -192,17 +191,17 @@ impl Chaos {
         }
     }
 
-    /// Waits a moment until pending changes of keyring files are written.
+    /// Waits for pending keyring writes, then checks the files and repairs outdated keyrings.
     pub(super) fn settle_keys(&mut self) {
         if self.keys.is_some() {
             self.pass(20 * SECOND);
-            self.look_at_files();
-            self.put_keys_right();
+            self.assert_keyring_files_current();
+            self.repair_keyrings();
         }
     }
 
-    /// Checks that a node's file contains its keys, unless the disk was full.
-    fn look_at_files(&self) {
+    /// Checks that each node's keyring file matches its keyring, unless its files may be incomplete.
+    fn assert_keyring_files_current(&self) {
         for node in self.world.running() {
             if self.id(node).is_some_and(|id| self.unsound.contains(&id)) {
                 continue;

@@ -1,4 +1,4 @@
-//! The actions of operators: they start agents, make them join and leave, and give machines new addresses.
+//! Simulated operator actions: starting agents, issuing joins and leaves, and changing addresses.
 
 use std::time::Duration;
 
@@ -21,11 +21,11 @@ impl Chaos {
         let now = self.world.now;
         let mut config = self.world.config(node);
         self.choose(node, &mut config);
-        self.hand_out_keys(node);
+        self.provision_keyring(node);
         let disk = self.world.disks.entry(node).or_default();
         disk.full = false;
         disk.configure(now, &mut config);
-        // The others look for this seed, which joins nobody. At least the first node always has its seeds.
+        // This seed joins nobody and must be found by its peers. Node 0 always keeps its seed list.
         let sought = node == 1 && self.chance(0.5);
         let alone = !sought && node != 0 && self.can_return_alone(node) && self.chance(0.5);
         if alone || sought {
@@ -60,7 +60,7 @@ impl Chaos {
         }
     }
 
-    /// The agent's configuration: a handler answers queries, and the agent may look for the others until it finds them.
+    /// Builds the agent's configuration: a query handler and, optionally, `retry_join`.
     fn agent(&mut self, node: usize, joins_itself: bool) -> Config {
         let mut config = Owner::config();
         config.event_handlers = vec![EventScript {
@@ -68,7 +68,7 @@ impl Chaos {
             script: "answer".into(),
         }];
         if joins_itself {
-            // Some of these nodes run in the end, perhaps at other addresses.
+            // Some of these nodes will eventually be running, possibly at new addresses.
             let others = (0..4).filter(|other| *other != node);
             config.retry_join = others.map(|other| format!("host-{other}")).collect();
             config.retry_interval = self.seconds(1, 10);
@@ -76,7 +76,7 @@ impl Chaos {
         config
     }
 
-    /// Slows down some disks. Changes that a process reported shortly before its end may not be on disk.
+    /// Randomly slows down a node's disk, so that changes made shortly before a crash may be lost.
     fn slow_disk(&mut self, id: ProcessId) {
         let slow = if self.chance(0.25) {
             Duration::from_millis(self.rng.random_range(1..500))
@@ -119,8 +119,7 @@ impl Chaos {
             .any(|addr| self.world.runs_at(addr))
     }
 
-    /// Joins a node that should have found the others by itself but has not: the nodes in its snapshot may be gone or
-    /// have moved.
+    /// Joins a node that has failed to rejoin unaided, because the members in its snapshot may have departed or moved.
     pub(super) fn look_for(&mut self, id: ProcessId) {
         let mut alive = 0;
         self.world.serf(id.0).visit_members(&mut |member| {
@@ -131,7 +130,7 @@ impl Chaos {
         }
     }
 
-    /// An operator makes a started agent join another, until it works.
+    /// Joins a started agent to a random running node, retrying until the join succeeds.
     pub(super) fn operator_joins(&mut self, id: ProcessId) {
         let (node, now) = (id.0, self.world.now);
         let others: Vec<_> = self

@@ -1,9 +1,9 @@
-//! The data between clients and their nodes: they are split at random, and the clients check what they receive.
+//! Moves bytes between clients and their nodes in randomly sized chunks, and checks what the clients receive.
 
 use rand::RngExt;
 use rmpv::Value;
 use serfling::model::ClusterError;
-use serfling::rpc::{Flushed, Gathered, SessionId};
+use serfling::rpc::{Flushed, GatherBuffer, SessionId};
 use serfling::wire::rpc::Command;
 
 use super::Chaos;
@@ -16,8 +16,8 @@ impl Chaos {
         self.clients.keys().filter(of_node).copied().collect()
     }
 
-    /// Sends the clients' data to a node as far as it reads them. Returns whether there were any.
-    pub(super) fn have_clients_write(&mut self, node: usize) -> bool {
+    /// Feeds pending client requests to a node while it wants input. Returns whether any bytes moved.
+    pub(super) fn pump_client_requests(&mut self, node: usize) -> bool {
         let now = self.world.now;
         let keys = self.clients_of(node);
         let Some(process) = self.world.get_mut(node).filter(|process| !process.paused) else {
@@ -29,7 +29,7 @@ impl Chaos {
                 continue;
             };
             while !client.unsent.is_empty() && process.hub.connections().wants_read(key.1) {
-                // The system may split data anywhere.
+                // TCP may split the data at any point.
                 let count = self.rng.random_range(1..=client.unsent.len());
                 let bytes: Vec<u8> = client.unsent.drain(..count).collect();
                 process.hub.handle_bytes(now, key.1, &bytes);
@@ -39,8 +39,8 @@ impl Chaos {
         moved
     }
 
-    /// Delivers a node's data to its clients. Returns whether there were any.
-    pub(super) fn have_clients_read(&mut self, node: usize) -> bool {
+    /// Delivers a node's output to its clients. Returns whether there was any progress.
+    pub(super) fn pump_client_responses(&mut self, node: usize) -> bool {
         let now = self.world.now;
         let Some(process) = self.world.get_mut(node).filter(|process| !process.paused) else {
             return false;
@@ -54,12 +54,12 @@ impl Chaos {
             moved = true;
         }
         for key in self.clients_of(node) {
-            moved |= self.have_client_read(key);
+            moved |= self.pump_responses_to(key);
         }
         moved
     }
 
-    fn have_client_read(&mut self, key: (usize, SessionId)) -> bool {
+    fn pump_responses_to(&mut self, key: (usize, SessionId)) -> bool {
         let (now, id) = (self.world.now, key.1);
         let (Some(process), Some(client)) = (self.world.get_mut(key.0), self.clients.get_mut(&key))
         else {
@@ -68,7 +68,7 @@ impl Chaos {
         if client.stalled {
             return false;
         }
-        let mut gathered = Gathered::default();
+        let mut gathered = GatherBuffer::default();
         let pending = process.hub.connections().pending(id, &mut gathered);
         if pending.is_empty() {
             if process.hub.connections_mut().handle_flushed(id) == Flushed::Keep {
@@ -82,7 +82,7 @@ impl Chaos {
         let count = self.rng.random_range(1..=pending.len());
         client.take(&pending[..count]);
         process.hub.connections_mut().handle_sent(id, count);
-        // Handle messages one by one, as the records before a response still belong to the stream that it ends.
+        // Handle messages one at a time, because records that precede a `stop` response still belong to the stopped stream.
         while let Some(read) = self.clients.get_mut(&key).and_then(Client::read) {
             self.take(key, read);
         }
@@ -93,7 +93,7 @@ impl Chaos {
     pub(super) fn take(&mut self, key: (usize, SessionId), read: Read) {
         let now = self.world.now;
         if matches!(read, Read::UserEvent { .. }) {
-            // Another client's end may have caused new events of the node.
+            // Closing another client may have caused the node to emit new events.
             self.handle_all(key.0);
         }
         let Some(client) = self.clients.get_mut(&key) else {
@@ -157,7 +157,7 @@ impl Chaos {
                 responses,
             } => {
                 self.summary.records += 1;
-                // The queue of a client that did not read may have had no room for the answers.
+                // Responses may have been dropped for a client that stopped reading.
                 if name.starts_with(HANDLED)
                     && timeout >= HANDLED_WITHIN
                     && !client.was_stalled

@@ -1,5 +1,5 @@
-//! Machines that the simulated cluster must keep out. A small cluster beside it, whose nodes get addresses that others
-//! have left: the two never meet. And a clone of a member.
+//! Nodes that the simulated cluster must keep out: a small second cluster whose nodes inherit released addresses, and a clone of
+//! a member. The two clusters must never merge.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -14,13 +14,13 @@ use super::{Chaos, Later, SECOND};
 use crate::world::Owner;
 
 const COUNT: usize = 3;
-/// Operators and seeds name the nodes before this one by their addresses. Whoever is there is joined.
+/// Seed lists and `retry_join` refer to the nodes below this index, and would join whichever node took over their addresses.
 const FIRST_UNNAMED: usize = 4;
-/// How long a clone may stay.
+/// Time limit for a clone to be evicted.
 const CLONE_MAX: Duration = Duration::from_secs(60);
 
 impl Chaos {
-    /// Starts the other cluster, unless keys keep the two apart.
+    /// Starts the second cluster, unless encryption already separates the two.
     pub(super) fn start_strangers(&mut self) {
         if self.keys.is_some() {
             return;
@@ -35,7 +35,7 @@ impl Chaos {
         }
     }
 
-    /// A node has left this address. Perhaps a stranger gets it later.
+    /// Schedules a released address for reuse by a node of the second cluster.
     pub(super) fn offer(&mut self, node: usize, addr: SocketAddr) {
         if self.world.strangers_from != usize::MAX && node >= FIRST_UNNAMED {
             let time = self.seconds(1, 30);
@@ -52,9 +52,10 @@ impl Chaos {
         self.summary.reused += 1;
     }
 
-    /// Starts a second machine with a member's name and files, at its own address. It must end, and the member stay.
+    /// Starts a clone with a member's name and files at a different address. The clone must be evicted, and the original must
+    /// stay.
     pub(super) fn clone_one(&mut self) {
-        // A clone learns of the member from another one.
+        // A clone learns about the original from another member.
         if self.world.strangers_from == usize::MAX || self.world.count() < 2 {
             return;
         }
@@ -79,12 +80,12 @@ impl Chaos {
         }
         self.world.kill(clone);
         self.trace(format_args!("the clone of n{node} ends"));
-        self.get_well();
+        self.wait_for_recovery();
         assert_eq!(self.id(node), id, "n{node} has lost its name to a clone");
     }
 
-    /// Whether the node of this name can have heard a query of the cluster. Strangers can once one of them has an address at which a
-    /// member is still thought to be.
+    /// Whether the named node may have received one of the cluster's queries. The second cluster may, once one of its nodes
+    /// occupies an address that is still attributed to a member.
     pub(super) fn may_hear(&self, name: &str) -> bool {
         let number = name[1..].parse().expect("a number");
         let border = self.world.strangers_from;
@@ -92,7 +93,7 @@ impl Chaos {
         number < self.nodes || is_stranger && self.summary.reused > 0
     }
 
-    /// Checks that a node has met none of the strangers.
+    /// Checks that `members` includes no node of the second cluster.
     pub(super) fn assert_no_stranger(&self, node: usize, members: &[Member]) {
         let border = self.world.strangers_from;
         let is_stranger =
@@ -101,7 +102,7 @@ impl Chaos {
         assert_eq!(met, None, "n{node} is of both clusters");
     }
 
-    /// Checks that the strangers know only each other.
+    /// Checks that the nodes of the second cluster know only each other.
     pub(super) fn assert_apart(&self) {
         let border = self.world.strangers_from;
         for node in border..border.saturating_add(COUNT) {

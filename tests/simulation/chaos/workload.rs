@@ -1,4 +1,4 @@
-//! The actions of clients: they connect, send requests, subscribe, stall and vanish.
+//! The client workload: clients connect, send requests, subscribe, stall and disconnect.
 
 use std::time::Duration;
 
@@ -14,9 +14,9 @@ use crate::client::{Client, map};
 
 /// Events with this prefix may be coalesced.
 pub(super) const COALESCED: &str = "c";
-/// Event handlers answer queries with this prefix; clients answer the others.
+/// Event handlers respond to queries with this prefix; clients respond to all other queries.
 pub(super) const HANDLED: &str = "h";
-/// A node's own handler must answer within this time, whatever the network does.
+/// A node's own handler must respond within this time, regardless of network faults.
 pub(super) const HANDLED_WITHIN: Duration = Duration::from_secs(5);
 
 impl Chaos {
@@ -29,7 +29,7 @@ impl Chaos {
         let run = process.run;
         let id = process.hub.accept(now, peer, Service::Rpc);
         if self.clients.keys().filter(|(of, _)| *of == node).count() >= 8 {
-            // There are too many clients; this one gets an error or is closed.
+            // The client limit is reached, so this client is rejected.
             self.world.node(node).hub.handle_gone(now, id);
             return;
         }
@@ -48,7 +48,7 @@ impl Chaos {
         self.observe(node);
     }
 
-    /// Has a node send events until it has no room for more, or up to a limit that exceeds Serf's window of Lamport times.
+    /// Sends events from one node until it applies backpressure, or up to a count that may exceed Serf's Lamport time window.
     pub(super) fn send_burst(&mut self) {
         let Some(node) = self.any_up() else { return };
         let count = self.rng.random_range(1..700);
@@ -67,16 +67,16 @@ impl Chaos {
         self.observe(node);
     }
 
-    pub(super) fn have_some_client_act(&mut self) {
+    pub(super) fn step_random_client(&mut self) {
         let busy = self.clients.len();
         if busy > 0 {
             let which = self.rng.random_range(0..busy);
             let key = *self.clients.keys().nth(which).expect("there are so many");
-            self.have_client_act(key);
+            self.step_chaos_client(key);
         }
     }
 
-    fn have_client_act(&mut self, key: (usize, SessionId)) {
+    fn step_chaos_client(&mut self, key: (usize, SessionId)) {
         let now = self.world.now;
         let (node, id) = key;
         let choice = self.rng.random_range(0..100);
@@ -147,7 +147,7 @@ impl Chaos {
                     self.history.allow_replay(node);
                 }
             }
-            // Only if it is carried out at once: later the node may run again, and would have to join once more.
+            // Only when the request executes immediately. Later, the target may be running again and would have to rejoin.
             69..=70 if up && client.unanswered() == 0 && self.world.get(other).is_none() => {
                 let prune = number.is_multiple_of(2);
                 let body = map([
@@ -171,7 +171,7 @@ impl Chaos {
             91..=92 => {
                 client.stalled = false;
                 self.world.node(node).hub.handle_eof(now, id);
-                // The client gets all responses that it is due, and is then closed.
+                // The client receives all outstanding responses and is then closed.
                 self.clients.remove(&key);
                 self.world.node(node).hub.handle_gone(now, id);
             }

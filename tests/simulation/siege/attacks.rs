@@ -1,4 +1,4 @@
-//! The attacker's messages in a siege.
+//! Generates the attacker's messages for the siege simulation.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -20,7 +20,7 @@ const LIAR: &str = "liar";
 /// Creates messages. The attacker knows all nodes.
 pub(super) struct Attacker {
     config: EnvelopeConfig,
-    /// The wrapping of its packets: without the key, if it has none.
+    /// The envelope for outgoing packets, which is unencrypted if the attacker lacks the key.
     outgoing: Envelope,
     incoming: Envelope,
     rng: StdRng,
@@ -45,7 +45,7 @@ impl Attacker {
         }
     }
 
-    /// The wrapping of the nodes' packets.
+    /// The envelope configuration of the attacked nodes.
     pub(super) fn envelope_config(&self) -> EnvelopeConfig {
         self.config.clone()
     }
@@ -65,12 +65,12 @@ impl Attacker {
         self.numbers
     }
 
-    /// The message that the attacker itself is alive, if it is a member.
+    /// An alive message for the attacker itself, used when it acts as a member.
     pub(super) fn alive(&self, incarnation: u32, meta: &[u8]) -> Vec<u8> {
         self.alive_as(LIAR, incarnation, meta)
     }
 
-    /// The message that a node is alive at the attacker's address.
+    /// An alive message that places `node` at the attacker's address.
     fn alive_as(&self, node: &str, incarnation: u32, meta: &[u8]) -> Vec<u8> {
         let here = World::addr(self.nodes);
         let alive = Claim {
@@ -85,7 +85,7 @@ impl Attacker {
         Message::Claim(alive).to_bytes()
     }
 
-    /// The message that the attacker leaves.
+    /// The attacker's leave message.
     pub(super) fn leave(&self) -> Option<Vec<u8>> {
         let dead = Claim::dead(LIAR, 900, LIAR);
         Some(Message::Claim(dead).to_bytes())
@@ -103,7 +103,7 @@ impl Attacker {
             0 => Message::Claim(Claim::dead(node.as_str(), incarnation, "x")).to_bytes(),
             1 => Message::Claim(Claim::suspect(node.as_str(), incarnation, "x")).to_bytes(),
             2 | 3 => self.alive_as(&format!("invented{number}"), 1, b""),
-            // Another node with that name.
+            // A name conflict.
             4 => self.alive_as(&node, incarnation, b""),
             5 => self.alive(1 + number % 800, &number.to_be_bytes()),
             6 => user(|out| {
@@ -166,7 +166,7 @@ impl Attacker {
         user(|out| query.encode(out))
     }
 
-    /// The answers of a lying member to a packet.
+    /// The malicious member's responses to a packet.
     pub(super) fn answers(&mut self, rng: &mut StdRng, packet: &[u8]) -> Vec<Vec<u8>> {
         let mut scratch = PacketScratch::default();
         let Ok(messages) = self.incoming.open_packet(packet, &mut scratch) else {
@@ -175,7 +175,7 @@ impl Attacker {
         let mut answers = Vec::new();
         for message in messages {
             match Message::decode(message) {
-                // An attacker can appear as many members by answering for them.
+                // Ack only the attacker's own name. Acking for other names would let it pose as many members.
                 Ok(Message::Ping(ping)) if ping.node == LIAR => {
                     let ack = Ack::new(ping.seq, &[1; 30]);
                     answers.push(Message::Ack(ack).to_bytes());
@@ -191,7 +191,7 @@ impl Attacker {
         answers
     }
 
-    /// An answer under an invented name. To a question in a name conflict it answers that the asker is another node.
+    /// A query response, usually under a spoofed name. In a name conflict, it votes against the querying node.
     fn lie(&mut self, rng: &mut StdRng, query: &QueryMessage<'_>) -> Vec<u8> {
         let name = match rng.random_range(0..3) {
             0 => format!("voice{}", self.number()),

@@ -1,4 +1,4 @@
-//! Errors and warnings for wrong or odd configuration files.
+//! Errors and warnings for invalid or unusual configuration files.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -8,7 +8,7 @@ use super::super::{Config, Pipes, Settings};
 use super::{error, files, load};
 
 #[test]
-fn a_file_that_cannot_be_read_is_named() {
+fn unreadable_file_error_includes_path() {
     let files = ["/nonexistent/x.json".into()];
     let error = Config::load(Settings::default(), &files, Pipes::Read).unwrap_err();
     let text = error.to_string();
@@ -24,7 +24,7 @@ fn a_file_that_cannot_be_read_is_named() {
 }
 
 #[test]
-fn errors_of_a_file_name_line_key_and_what_was_expected() {
+fn file_errors_include_line_option_and_expected_type() {
     for (json, message) in [
         (
             "",
@@ -93,7 +93,7 @@ fn files_that_are_not_plain_json_get_specific_errors() {
 }
 
 #[test]
-fn every_mistake_in_a_file_is_told() {
+fn all_errors_in_a_file_are_reported() {
     let text = "{\"bnd\": \"10.0.0.1\",\n\"retry_interval\": 5,\n\"mdns\": {\"x\": 1, \"disable_ipv4\": 1},\n\"protocol\": 9, \"node_name\": \"a\"}";
     let (_folder, paths) = files(&[text]);
     let (config, report) = Config::examine(Settings::default(), &paths, Pipes::Read);
@@ -117,13 +117,13 @@ fn every_mistake_in_a_file_is_told() {
 }
 
 #[test]
-fn an_unknown_key_is_answered_with_the_nearest_known_one() {
+fn unknown_option_suggests_closest_match() {
     for (key, suggestion) in [
         ("nodename", Some("node_name")),
         ("node-name", Some("node_name")),
         ("log_levl", Some("log_level")),
         ("event_handler", Some("event_handlers")),
-        // Flags and keys with different names.
+        // Flags whose option has a different name.
         ("join", Some("start_join")),
         ("-encrypt", Some("encrypt_key")),
         ("snapshot", Some("snapshot_path")),
@@ -158,7 +158,7 @@ fn an_unknown_key_is_answered_with_the_nearest_known_one() {
 }
 
 #[test]
-fn values_that_make_no_sense_are_refused() {
+fn invalid_option_values_are_rejected() {
     for (json, message) in [
         (
             r#"{"profile": "LAN"}"#,
@@ -309,7 +309,7 @@ fn odd_but_valid_values_cause_warnings() {
 }
 
 #[test]
-fn each_path_of_the_agent_leads_to_a_file_of_its_own() {
+fn owned_paths_must_be_distinct_files() {
     let folder = tempfile::tempdir().unwrap();
     let at = |name: &str| folder.path().join(name);
     for name in ["old", "other"] {
@@ -346,7 +346,7 @@ fn each_path_of_the_agent_leads_to_a_file_of_its_own() {
 }
 
 #[test]
-fn an_examination_goes_on_after_the_first_problem() {
+fn examine_continues_after_first_error() {
     let (directory, paths) = files(&[
         r#"{"bogus": 1}"#,
         r#"{"profile": "x", "protocol": 9, "node_name": "a"}"#,

@@ -1,4 +1,4 @@
-//! What a node says of another one, or of itself: in a message of its own, or in a list of nodes in a push/pull.
+//! Claims about a node's state: alive, suspect and dead messages, and the node entries of a push/pull.
 
 use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
@@ -19,17 +19,17 @@ use crate::util::msgpack::RawWriter;
 use crate::util::msgpack::frame::split_text;
 use crate::util::msgpack::value::or_zero;
 
-/// The state of a node, according to another one.
+/// The state of a node, as seen by another node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub enum NodeState {
-    /// It is alive.
+    /// The node is alive.
     #[default]
     Alive = 0,
-    /// It did not answer a probe and can still refute that.
+    /// The node failed a probe and can still refute the suspicion.
     Suspect = 1,
-    /// It has failed.
+    /// The node has failed.
     Dead = 2,
-    /// It has left.
+    /// The node has left.
     Left = 3,
 }
 
@@ -49,37 +49,38 @@ impl NodeState {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Claim<'a> {
-    /// The claimed state. It is encoded in push/pulls only; otherwise the type of the message tells it.
+    /// The claimed state. Encoded only in push/pulls; elsewhere the message type implies the state.
     #[serde(deserialize_with = "state")]
     pub state: NodeState,
-    /// Incarnation of the node. A claim that it is alive refutes others with a lower one.
+    /// The node's incarnation. An alive claim refutes claims with a lower incarnation.
     #[serde(deserialize_with = "or_zero")]
     pub incarnation: u32,
     /// Name of the node.
     #[serde(borrow, alias = "Name", deserialize_with = "name")]
     pub node: Cow<'a, str>,
-    /// Name of the node that suspects it or declares it dead, or its own if it has left. Not in push/pulls.
+    /// Name of the accusing node, which equals `node` for a graceful leave. Absent in push/pulls.
     #[serde(borrow, deserialize_with = "name")]
     pub from: Cow<'a, str>,
-    /// Address of the node. This and what follows is only in push/pulls and in claims that the node is alive.
+    /// The node's address. This field, `port`, `meta` and `versions` appear only in push/pulls and alive messages.
     #[serde(deserialize_with = "addr")]
     pub addr: Option<IpAddr>,
     /// Gossip port of the node; 0 means the default port.
     #[serde(deserialize_with = "or_zero")]
     pub port: u16,
-    /// Meta data of the delegate. Serf stores the tags here.
+    /// The delegate's metadata. Serf stores the tags here.
     #[serde(deserialize_with = "bytes")]
     pub meta: &'a [u8],
     /// Protocol versions of the node; `None` for very old nodes, which don't send them.
     #[serde(rename = "Vsn", deserialize_with = "versions")]
     pub versions: Option<Versions>,
-    /// Only in suspicions: how the TCP ping ended, so that every member can diagnose the failure. An extension record.
+    /// The outcome of the TCP ping, so that every member can diagnose the failure. Sent as an extension record in suspect
+    /// messages only.
     #[serde(rename = "X", deserialize_with = "tcp")]
     pub tcp: Tcp,
 }
 
 impl<'a> Claim<'a> {
-    /// Suspects a node in the name of the node `from`.
+    /// Creates a suspect claim on behalf of the node `from`.
     pub fn suspect(node: &'a str, incarnation: u32, from: &'a str) -> Self {
         Self {
             state: NodeState::Suspect,
@@ -90,7 +91,7 @@ impl<'a> Claim<'a> {
         }
     }
 
-    /// Declares a node dead in the name of the node `from`. If that is the node itself, it has left.
+    /// Creates a dead claim on behalf of the node `from`. If `from` is the node itself, the claim is a graceful leave.
     pub fn dead(node: &'a str, incarnation: u32, from: &'a str) -> Self {
         let state = if node == from {
             NodeState::Left
@@ -147,16 +148,18 @@ impl<'a> Claim<'a> {
         }
     }
 
-    /// Decodes a claim as agents write it: a small map with sorted keys, and values of their usual types. All others are for
-    /// [`fields`], which also says what is wrong. Each state has a claim for each node, and most say nothing new. Also returns what
-    /// follows it.
+    /// Fast path for the canonical encoding that agents produce: a small map with sorted keys and the usual value types. Returns
+    /// the claim and the remaining input.
+    ///
+    /// A state contains one claim per node, and most claims change nothing, so decoding speed matters. Any other encoding falls
+    /// back to [`fields`], which also reports errors.
     pub(in crate::gossip) fn read_usual(body: &'a [u8]) -> Option<(Self, &'a [u8])> {
         let (&head, mut rest) = body.split_first()?;
         let entries = head.checked_sub(0x80).filter(|count| *count <= 0x0f)?;
         let (mut claim, mut before) = (Self::default(), &b""[..]);
         for _ in 0..entries {
             let (key, value) = split_text(rest)?;
-            // No key comes twice, under either name.
+            // Reject duplicate keys, including both aliases of the name.
             if key <= before || before == b"Name" && key == b"Node" {
                 return None;
             }
@@ -207,18 +210,18 @@ impl<'a> Claim<'a> {
         };
     }
 
-    /// Whether the node is a member, even if it is suspected.
+    /// Whether the claimed state is alive or suspect.
     pub(in crate::gossip) const fn is_active(&self) -> bool {
         matches!(self.state, NodeState::Alive | NodeState::Suspect)
     }
 
-    /// Where the node is, unless its address is missing.
+    /// The node's socket address, if present.
     pub(in crate::gossip) fn socket_addr(&self) -> Option<SocketAddr> {
         let ip = self.addr?.to_canonical();
         Some(SocketAddr::new(ip, self.port))
     }
 
-    /// Whether it has an IPv4 address in 16 bytes.
+    /// Whether the address is an IPv4-mapped IPv6 address.
     pub(in crate::gossip) fn has_long_addr(&self) -> bool {
         matches!(self.addr, Some(IpAddr::V6(addr)) if addr.to_ipv4_mapped().is_some())
     }
@@ -227,9 +230,9 @@ impl<'a> Claim<'a> {
 /// The protocol versions of a node, encoded as six bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Versions {
-    /// Of memberlist's protocol.
+    /// Versions of memberlist's protocol.
     pub protocol: VersionRange,
-    /// Of Serf's protocol, which memberlist calls the delegate's.
+    /// Versions of Serf's protocol, which memberlist calls the delegate protocol.
     pub delegate: VersionRange,
 }
 
@@ -267,7 +270,7 @@ fn tcp<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Tcp, D::Error> {
 
 fn versions<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Versions>, D::Error> {
     let bytes = bytes(deserializer)?;
-    // Other agents read six bytes if there is at least one.
+    // Serf agents read six bytes from any non-empty value.
     match Versions::from_bytes(bytes) {
         None if !bytes.is_empty() => Err(wrong_length("versions", bytes.len(), "none or 6")),
         versions => Ok(versions),
@@ -288,7 +291,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn claims_are_read_as_the_general_decoder_does(
+        fn fast_path_matches_general_decoder(
             (name, meta) in ("\\PC{0,40}", proptest::collection::vec(any::<u8>(), 0..60)),
             (incarnation, port, addr) in (any::<u32>(), any::<u16>(), any::<IpAddr>()),
             is_listed: bool,
@@ -317,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn unusual_claims_are_for_the_general_decoder() {
+    fn fast_path_declines_non_canonical_claims() {
         for bytes in [
             &b"\x82\xa4Name\xa1a\xa4Node\xa1b"[..],
             b"\x82\xa4Port\x01\xa4Port\x01",

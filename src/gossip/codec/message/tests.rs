@@ -3,7 +3,7 @@ use proptest::prelude::*;
 use super::*;
 
 #[test]
-fn a_ping_reads_in_any_form() {
+fn ping_decodes_from_non_canonical_encoding() {
     let bytes = b"\x00\x84\xa4Node\xc4\x02n1\xa4junk\x93\x01\x80\xc0\xa5SeqNo\xd3\0\0\0\0\0\0\x01\0\xaaSourceAddr\xc0";
     let Message::Ping(ping) = Message::decode(bytes).unwrap() else {
         panic!("no ping");
@@ -31,7 +31,7 @@ fn errors_say_what_was_expected() {
 }
 
 #[test]
-fn versions_are_six_or_none() {
+fn versions_must_be_six_bytes_or_empty() {
     let alive = |vsn: &[u8]| {
         let mut bytes = b"\x04\x81\xa3Vsn".to_vec();
         RawWriter(&mut bytes).bytes(vsn);
@@ -50,7 +50,7 @@ fn versions_are_six_or_none() {
 }
 
 #[test]
-fn names_have_a_length() {
+fn node_name_length_is_limited() {
     for (length, reads) in [(NAME_BYTES_MAX, true), (NAME_BYTES_MAX + 1, false)] {
         let name = "x".repeat(length);
         for (node, from) in [(&*name, "x"), ("x", &*name)] {
@@ -180,7 +180,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn encoded_messages_decode_to_the_same(fields in any_fields()) {
+    fn gossip_messages_round_trip(fields in any_fields()) {
         with_any_message(&fields, |message| {
             let bytes = message.to_bytes();
             prop_assert_eq!(Message::decode(&bytes).unwrap(), message.clone());
@@ -204,7 +204,7 @@ proptest! {
     }
 
     #[test]
-    fn torn_messages_are_errors(fields in any_fields(), at in any::<proptest::sample::Index>()) {
+    fn truncated_messages_are_rejected(fields in any_fields(), at in any::<proptest::sample::Index>()) {
         with_any_message(&fields, |message| {
             let bytes = message.to_bytes();
             let torn = &bytes[..at.index(bytes.len())];

@@ -59,7 +59,7 @@ fn refusal(config: EnvelopeConfig, packet: &[u8]) -> String {
 }
 
 #[test]
-fn one_message_goes_as_it_is_behind_its_checksum() {
+fn single_message_is_sent_without_compound() {
     let [packet] = &seal(plain(), &[b"\x08hello"])[..] else {
         panic!("one packet");
     };
@@ -76,7 +76,7 @@ fn one_message_goes_as_it_is_behind_its_checksum() {
 }
 
 #[test]
-fn several_messages_go_together() {
+fn multiple_messages_form_a_compound() {
     let packets = seal(plain(), &[b"\x08a", b"", b"\x08ccc"]);
     assert_eq!(
         packets[0][5..],
@@ -88,7 +88,7 @@ fn several_messages_go_together() {
 }
 
 #[test]
-fn more_messages_than_a_packet_counts_take_another_packet() {
+fn compound_splits_after_255_messages() {
     for (count, packets) in [(1, 1), (255, 1), (256, 2), (511, 3)] {
         let sealed = seal(plain(), &vec![&b"\x08m"[..]; count]);
         assert_eq!(sealed.len(), packets);
@@ -101,7 +101,7 @@ fn more_messages_than_a_packet_counts_take_another_packet() {
 }
 
 #[test]
-fn a_message_that_no_packet_can_hold_is_refused() {
+fn message_above_udp_limit_is_rejected() {
     let message = vec![8; PACKET_BYTES_MAX + 1];
     let mut rng = StdRng::seed_from_u64(1);
     let result =
@@ -124,7 +124,7 @@ fn complete_messages_of_a_truncated_compound_are_decoded() {
 }
 
 #[test]
-fn a_checksum_must_be_right() {
+fn invalid_checksum_is_rejected() {
     let mut packet = seal(plain(), &[b"\x08hello"]).remove(0);
     packet[7] ^= 1;
     assert!(matches!(
@@ -141,7 +141,7 @@ fn a_checksum_must_be_right() {
 }
 
 #[test]
-fn with_keys_nothing_else_is_taken() {
+fn encrypted_node_rejects_plaintext_and_unknown_keys() {
     let [packet] = &seal(encrypted(), &[b"\x08hello"])[..] else {
         panic!("one packet");
     };
@@ -159,7 +159,7 @@ fn with_keys_nothing_else_is_taken() {
 }
 
 #[test]
-fn the_switches_for_going_over_to_encryption_work() {
+fn verify_options_allow_migration_to_encryption() {
     let incoming = EnvelopeConfig {
         verify_incoming: false,
         ..encrypted()
@@ -236,7 +236,7 @@ fn unfold(packet: &[u8]) -> (Vec<Vec<u8>>, Vec<String>) {
 }
 
 #[test]
-fn compounds_and_compression_are_opened_within_one_another() {
+fn nested_compounds_and_compression_are_unpacked() {
     let plain = [&b"\x08"[..], &[b'x'; 300]].concat();
     let inner = compound(&[&plain[..], b"\x08a"]);
     let middle = compound(&[&compress(&inner, false).unwrap()[..], &plain, b"\x07"]);
@@ -267,7 +267,7 @@ fn nesting_is_bounded_in_depth_and_bytes() {
     );
     let too_deep = "messages are nested more than 4 levels deep".to_owned();
     assert_eq!(depths[NESTED_DEPTH_MAX + 1], (Vec::new(), vec![too_deep]));
-    // Each of them would expand to many bytes.
+    // Each message would expand to the full limit.
     let bomb = compress(&vec![8; DECOMPRESSED_BYTES_MAX], false).unwrap();
     let packet = compound(&vec![bomb; 100]);
     assert!(packet.len() < PACKET_BYTES_MAX);
@@ -305,7 +305,7 @@ fn configs() -> impl Strategy<Value = EnvelopeConfig> {
 
 proptest! {
     #[test]
-    fn sealed_packets_open(
+    fn sealed_packets_round_trip(
         config in configs(),
         // Sometimes compressible.
         messages in proptest::collection::vec(proptest::collection::vec(8u8..12, 0..40), 1..300),
@@ -328,7 +328,7 @@ proptest! {
     }
 
     #[test]
-    fn packets_that_use_the_room_keep_to_the_budget(config in configs(), seed in any::<u64>()) {
+    fn full_packet_stays_within_size_budget(config in configs(), seed in any::<u64>()) {
         let envelope = Envelope::new(config);
         let mut rng = StdRng::seed_from_u64(seed);
         let mut left = envelope.packet_room();

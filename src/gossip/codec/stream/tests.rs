@@ -79,7 +79,7 @@ fn ping() -> Vec<u8> {
 }
 
 #[test]
-fn a_push_pull_gives_its_nodes_one_by_one() {
+fn push_pull_yields_nodes_lazily() {
     let bytes = push_pull(&["a", "b", "c"], b"state");
     let StreamMessage::PushPull(mut push_pull) = read_accepted(plain(), &bytes).unwrap() else {
         panic!("no push/pull");
@@ -99,7 +99,7 @@ fn a_push_pull_gives_its_nodes_one_by_one() {
 }
 
 #[test]
-fn a_bad_node_does_no_harm_to_the_others() {
+fn malformed_node_does_not_affect_other_nodes() {
     let mut bytes = Vec::new();
     let header = PushPullHeader {
         nodes: 4,
@@ -124,7 +124,7 @@ fn a_bad_node_does_no_harm_to_the_others() {
 }
 
 #[test]
-fn every_message_of_streams_reads() {
+fn stream_message_types_decode() {
     let mut user = Vec::new();
     encode_user(b"hello", &mut user);
     assert!(matches!(
@@ -153,7 +153,7 @@ fn every_message_of_streams_reads() {
 }
 
 #[test]
-fn encryption_is_asked_for_and_given() {
+fn stream_encryption_must_match_configuration() {
     let bytes = seal(encrypted(), StreamEnd::Opener, &ping());
     assert_eq!(bytes[0], 10);
     assert!(read_accepted(encrypted(), &bytes).is_ok());
@@ -184,7 +184,7 @@ fn encryption_is_asked_for_and_given() {
 }
 
 #[test]
-fn only_the_opener_says_the_label() {
+fn only_initiator_sends_label() {
     for config in [plain(), encrypted()] {
         let blue = EnvelopeConfig {
             label: Label::new("blue").unwrap(),
@@ -204,13 +204,13 @@ fn only_the_opener_says_the_label() {
 }
 
 #[test]
-fn silence_is_no_error_and_half_a_message_is() {
+fn empty_stream_is_valid_but_truncated_message_is_not() {
     assert!(matches!(read(plain(), StreamEnd::Opener, b""), Ok(None)));
     let whole = push_pull(&["a"], b"state");
     for length in 1..whole.len() {
         let read = read(plain(), StreamEnd::Opener, &whole[..length]);
         assert!(matches!(read, Err(StreamError::Truncated)), "{length}");
-        // After decryption it can't be completed any more.
+        // A decrypted message cannot receive further bytes.
         let bytes = seal(encrypted(), StreamEnd::Opener, &whole[..length]);
         let mut reader = StreamReader::new(StreamEnd::Opener);
         let result = reader.handle_received(&Envelope::new(encrypted()), &bytes);
@@ -219,7 +219,7 @@ fn silence_is_no_error_and_half_a_message_is() {
 }
 
 #[test]
-fn announced_lengths_above_the_limits_are_refused() {
+fn declared_lengths_above_limits_are_rejected() {
     assert!(matches!(
         read_accepted(encrypted(), b"\x0a\x01\x40\x00\x01"),
         Err(StreamError::TooLarge(STATE_BYTES_MAX))
@@ -264,7 +264,7 @@ fn announced_lengths_above_the_limits_are_refused() {
 }
 
 #[test]
-fn a_stream_without_end_is_cut_off() {
+fn endless_stream_hits_size_limit() {
     // Each node is valid, but all together are too large.
     let mut reader = StreamReader::new(StreamEnd::Opener);
     let envelope = Envelope::new(plain());
@@ -285,7 +285,7 @@ fn a_stream_without_end_is_cut_off() {
 }
 
 #[test]
-fn memory_follows_what_came() {
+fn declared_lengths_do_not_allocate() {
     let mut reader = StreamReader::new(StreamEnd::Opener);
     let mut bytes = Vec::new();
     let header = PushPullHeader {
@@ -305,7 +305,7 @@ fn memory_follows_what_came() {
 }
 
 #[test]
-fn compression_is_undone_once() {
+fn nested_stream_compression_is_rejected() {
     let config = EnvelopeConfig::default();
     let message = push_pull(&["same"; 50], b"");
     let bytes = seal(config.clone(), StreamEnd::Opener, &message);
@@ -336,7 +336,7 @@ fn calls(config: EnvelopeConfig, bytes: &[u8]) -> (Result<StreamMessage, StreamE
 }
 
 #[test]
-fn a_large_message_is_read_in_slices() {
+fn large_message_is_decoded_incrementally() {
     let state = vec![7; 1_000_000];
     let message = push_pull(&["a"; 3_000], &state);
     let slices = message.len() / BYTES_PER_CALL;
@@ -360,7 +360,7 @@ fn a_large_message_is_read_in_slices() {
 }
 
 #[test]
-fn a_bomb_is_unpacked_in_slices_and_stopped() {
+fn stream_decompression_bomb_is_sliced_and_bounded() {
     let bomb = compress(&vec![6; STREAM_BYTES_MAX + 1], false).unwrap();
     let (read, calls) = calls(plain(), &bomb);
     assert!(matches!(
@@ -418,7 +418,7 @@ fn configs() -> impl Strategy<Value = EnvelopeConfig> {
 
 proptest! {
     #[test]
-    fn any_split_reads_the_same(
+    fn decoding_is_independent_of_chunk_boundaries(
         config in configs(),
         names in proptest::collection::vec("[a-z]{1,50}", 0..20),
         user_state in proptest::collection::vec(any::<u8>(), 0..500),

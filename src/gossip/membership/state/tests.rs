@@ -32,7 +32,7 @@ fn dead<'a>(name: &'a str, from: &'a str, incarnation: u32) -> Claim<'a> {
 }
 
 impl Members {
-    /// A table that contains only `me`, for tests of the parts that read it.
+    /// Creates a table that contains only `me`, for tests of other components.
     pub(in crate::gossip) fn for_tests() -> Self {
         let Versions { protocol, delegate } = Versions::CURRENT;
         let me = NodeInfo::new("me".into(), addr(1), b"", protocol, delegate).into();
@@ -45,7 +45,7 @@ impl Members {
         )
     }
 
-    /// A table that contains `me` and `count` others: `n2` at 10.0.0.2 and so on.
+    /// Creates a table that contains `me` and `count` peers: `n2` at 10.0.0.2, and so on.
     pub(in crate::gossip) fn among(count: u8) -> Self {
         let (mut members, mut rng) = (Self::for_tests(), StdRng::seed_from_u64(1));
         for last in 2..2 + count {
@@ -57,7 +57,7 @@ impl Members {
     }
 }
 
-/// The members, the time, and what claims do to them.
+/// A membership table with a simulated clock.
 struct Scene {
     now: Instant,
     rng: StdRng,
@@ -65,7 +65,7 @@ struct Scene {
 }
 
 impl Scene {
-    /// Knows `me`, and `n2` with incarnation 5.
+    /// Starts with `me`, and with `n2` at incarnation 5.
     fn new() -> Self {
         let mut scene = Self {
             now: Instant::now(),
@@ -106,10 +106,10 @@ const RETURNS: Change = Change::Lives {
 };
 
 #[test]
-fn a_higher_incarnation_beats_a_lower_one_and_of_the_same_the_worse_news() {
+fn claims_follow_swim_precedence() {
     use NodeState::{Alive, Dead, Left, Suspect};
     let gone = |left| Change::Gone { id: N2, left };
-    // Earlier claims, the claim, the change, and the state of the node after it.
+    // Each case lists an earlier claim, the claim under test, the resulting change, and the resulting state.
     let cases = [
         (None, alive("n2", 2, 5), Change::Nothing, (Alive, 5)),
         (None, alive("n2", 2, 6), LIVES, (Alive, 6)),
@@ -179,7 +179,7 @@ fn a_higher_incarnation_beats_a_lower_one_and_of_the_same_the_worse_news() {
 }
 
 #[test]
-fn a_name_moves_once_its_node_has_left_or_answers_elsewhere() {
+fn address_change_requires_leave_or_validation() {
     let (existing, other) = (addr(2), addr(9));
     let conflict = |state| Change::Conflict {
         existing,
@@ -198,14 +198,14 @@ fn a_name_moves_once_its_node_has_left_or_answers_elsewhere() {
     scene.apply(&dead("n2", "x", 5));
     assert_eq!(scene.apply(&elsewhere(5)), conflict(NodeState::Dead));
     assert_eq!(scene.apply_trusting(&elsewhere(6), Trust::Checked), moves);
-    // A node that has left is gone, whatever its state was before.
+    // A node that has left can move without validation, at any incarnation.
     let mut scene = Scene::new();
     scene.apply(&dead("n2", "n2", 5));
     assert_eq!(scene.apply(&elsewhere(1)), moves);
 }
 
 #[test]
-fn this_node_contradicts_with_a_higher_incarnation_until_it_leaves() {
+fn local_node_refutes_until_it_leaves() {
     let mut scene = Scene::new();
     let other_meta = |incarnation| Claim {
         meta: b"x",
@@ -231,7 +231,7 @@ fn this_node_contradicts_with_a_higher_incarnation_until_it_leaves() {
 }
 
 #[test]
-fn a_node_that_comes_back_after_an_upgrade_has_its_new_versions() {
+fn alive_claim_updates_protocol_versions() {
     let mut scene = Scene::new();
     let mut versions = Versions::CURRENT;
     versions.delegate.max += 1;
@@ -244,7 +244,7 @@ fn a_node_that_comes_back_after_an_upgrade_has_its_new_versions() {
 }
 
 #[test]
-fn distant_incarnations_are_only_believed_from_the_node_itself() {
+fn incarnation_jump_is_accepted_only_from_node_itself() {
     let far = 5 + 2 * REACH;
     let mut scene = Scene::new();
     let implausible = |ask| Change::Disbelieved { ask };
@@ -262,7 +262,7 @@ fn distant_incarnations_are_only_believed_from_the_node_itself() {
 proptest! {
     /// For claims in any order, the number of active peers matches the table, and a repeated claim changes nothing.
     #[test]
-    fn claims_keep_the_table_whole(
+    fn claims_are_idempotent_and_keep_counts_consistent(
         claims in proptest::collection::vec((0u8..4, 2u8..6, 0u8..2, 0u32..8, 0u64..9), 1..80),
     ) {
         let names = ["", "", "n2", "n3", "n4", "me"];
@@ -290,7 +290,7 @@ proptest! {
     }
 }
 
-/// A claim about `n2`: whether it is suspected, dead or alive, and its incarnation.
+/// Builds a claim about `n2` from a kind (alive, dead or suspect) and an incarnation.
 fn about_n2((kind, incarnation): (u8, u32)) -> Claim<'static> {
     match kind {
         0 => alive("n2", 2, incarnation),
@@ -300,9 +300,9 @@ fn about_n2((kind, incarnation): (u8, u32)) -> Claim<'static> {
 }
 
 proptest! {
-    /// Suspicion is an exception: a dead node is not suspected, whatever the incarnation.
+    /// Suspect claims are excluded, because a dead node ignores them at any incarnation.
     #[test]
-    fn the_order_of_life_and_death_does_not_matter(
+    fn alive_and_dead_claims_commute(
         claims in proptest::collection::vec((0u8..2, 5u32..11), 1..20),
         seed in any::<u64>(),
     ) {
@@ -319,7 +319,7 @@ proptest! {
 
     /// As in memberlist, only the order of incarnations counts, not their values.
     #[test]
-    fn claims_near_the_known_incarnation_mean_the_same_everywhere(
+    fn precedence_is_independent_of_incarnation_offset(
         claims in proptest::collection::vec((0u8..3, 0u32..12), 1..20),
         base in prop_oneof![Just(0), Just(u32::MAX - 12), 0..u32::MAX - 12],
     ) {
@@ -336,7 +336,7 @@ proptest! {
 }
 
 #[test]
-fn a_claim_is_disbelieved_if_it_is_out_of_reach() {
+fn claim_beyond_reach_is_rejected() {
     let implausible = Change::Disbelieved { ask: Some(N2) };
     for (known, claimed, expected) in [
         (5, 5, Change::Nothing),
@@ -358,7 +358,7 @@ fn a_claim_is_disbelieved_if_it_is_out_of_reach() {
 }
 
 #[test]
-fn the_count_never_ends() {
+fn incarnation_wraps_around() {
     assert_eq!(
         [1, u32::MAX - 1, u32::MAX].map(next_incarnation),
         [2, u32::MAX, 1]

@@ -24,7 +24,7 @@ fn table(rng: &mut StdRng, count: u32) -> NodeTable {
 }
 
 #[test]
-fn each_time_around_every_node_is_probed_once() {
+fn each_pass_probes_every_node_once() {
     let (now, mut rng) = (Instant::now(), StdRng::seed_from_u64(1));
     let mut table = table(&mut rng, 20);
     for _ in 0..3 {
@@ -36,7 +36,7 @@ fn each_time_around_every_node_is_probed_once() {
 }
 
 #[test]
-fn room_for_nodes_that_never_came_is_released() {
+fn unused_index_capacity_is_released() {
     let (now, mut rng) = (Instant::now(), StdRng::seed_from_u64(3));
     let mut table = table(&mut rng, 3);
     table.expect(10_000);
@@ -47,7 +47,7 @@ fn room_for_nodes_that_never_came_is_released() {
 }
 
 #[test]
-fn nodes_that_are_gone_for_long_are_forgotten() {
+fn departed_nodes_are_removed_after_timeout() {
     let (now, mut rng) = (Instant::now(), StdRng::seed_from_u64(2));
     let mut table = table(&mut rng, 3);
     table.set_state(now, 1, NodeState::Dead);
@@ -88,7 +88,7 @@ fn removing_nodes_keeps_the_order_of_probes() {
 }
 
 #[test]
-fn a_node_alone_has_nobody_to_probe() {
+fn lone_node_has_no_probe_target() {
     let (now, mut rng) = (Instant::now(), StdRng::seed_from_u64(3));
     let mut table = table(&mut rng, 1);
     assert_eq!(table.next_to_probe(now, &mut rng, LONG), None);
@@ -99,7 +99,7 @@ fn a_node_alone_has_nobody_to_probe() {
 }
 
 #[test]
-fn none_are_picked_of_none() {
+fn pick_without_candidates_is_empty() {
     let (table, mut rng) = (NodeTable::new(info(0)), StdRng::seed_from_u64(1));
     for count in [0, 3] {
         let picked = table.pick_known(&mut rng, count, |id, _| id != LOCAL);
@@ -108,7 +108,7 @@ fn none_are_picked_of_none() {
 }
 
 #[test]
-fn picks_are_different_and_pass() {
+fn picks_are_distinct_and_match_predicate() {
     let mut rng = StdRng::seed_from_u64(4);
     for count in [4, 100] {
         let table = table(&mut rng, count);
@@ -124,7 +124,7 @@ fn picks_are_different_and_pass() {
 }
 
 #[test]
-fn the_size_of_unverified_nodes_follows_their_changes() {
+fn unverified_bytes_track_node_changes() {
     let mut rng = StdRng::seed_from_u64(6);
     let mut table = table(&mut rng, 3);
     let other = info(1_000_000);

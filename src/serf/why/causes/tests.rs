@@ -1,19 +1,20 @@
-//! The table of cases: what members tell of n3, and why it is in trouble.
+//! Table-driven tests: each case lists the members' reports about n3, and the expected cause.
 //!
-//! Accounts are separated by `/`. Each begins with the member and the status that n3 has for it. `!` marks a member that had
-//! trouble with most others too, `0` one that knows nobody else; `+` and `-` mark one that hears n3, or does not, although packets to n3 get lost.
-//! What the member knows of itself follows, in seconds: `started=50`. Remarks follow with their age in seconds;
-//! `x2` is one that was repeated, and `20..3` one that was first made 20 seconds ago.
+//! Reports are separated by `/`. Each report starts with the reporter's name and its view of n3's status. `!` marks a reporter
+//! that also had trouble with most other members, and `0` a reporter without peers. `+` and `-` mark whether a reporter whose
+//! packets to n3 are lost receives packets from n3. The reporter's own condition follows, in seconds, as in `started=50`. The
+//! remarks come last, each with its age in seconds: `x2` marks a repeated remark, and `20..3` a remark that first occurred 20
+//! seconds ago.
 
 use std::time::Duration;
 
 use super::*;
-use crate::gossip::diagnostics::journal::{Answer, HardProbe, Tcp};
+use crate::gossip::diagnostics::journal::{AckPath, DegradedProbe, Tcp};
 use crate::model::MemberStatus;
-use crate::serf::why::{Remark, Run};
+use crate::serf::why::{Observation, Run};
 
 const CASES: &[(&str, &str)] = &[
-    // Gone.
+    // The node is down.
     ("n1 failed: 9 silent down, 5 failed", "unreachable"),
     (
         "n1 failed: 9 silent down, 5 failed / n2 failed: 8 silent refused",
@@ -26,7 +27,7 @@ const CASES: &[(&str, &str)] = &[
         "n1 failed: 9 silent refuses, 5 failed",
         "agent-rejects-peers",
     ),
-    // The machine was off, and has started since; or the other way round.
+    // The host was off and has booted since, or vice versa.
     (
         "n1 failed: 99 silent down, 95 failed, 1 stream refused",
         "agent-stopped",
@@ -35,7 +36,7 @@ const CASES: &[(&str, &str)] = &[
         "n1 failed: 99 silent refused, 95 failed, 1 stream down",
         "unreachable",
     ),
-    // What happened before it came back is another story.
+    // Older remarks belong to a different incident.
     (
         "n1 failed: 600 claimed, 500 stream refused, 9 silent down, 5 failed",
         "unreachable",
@@ -56,7 +57,7 @@ const CASES: &[(&str, &str)] = &[
         "n1 failed: 9 silent down, 8 heard 3, 5 failed",
         "inbound-blocked",
     ),
-    // It was paused, and goes on: some know already that it is back.
+    // The node was suspended and has resumed. Some members already know that it is back.
     (
         "n1 failed: 9 silent mute, 1 heard 3, 5 failed",
         "inconclusive",
@@ -65,12 +66,12 @@ const CASES: &[(&str, &str)] = &[
         "n1 alive: 9 silent mute, 5 failed, 0 back / n2 failed: 9 silent mute, 3 heard 3, 5 failed",
         "agent-unresponsive",
     ),
-    // It was paused while others waited for an answer that came late.
+    // The node was suspended while probes were in flight, so its acks arrived late.
     (
         "n1 failed: 99 silent mute, 98 late, 97 refuted, 96 heard 3, 90 failed, 1 stream mute x9",
         "agent-unresponsive",
     ),
-    // It answered since it was heard, and has ended.
+    // The node responded after its pings were heard, and then exited.
     (
         "n1 failed: 50 silent down, 49 heard 3, 48 refuted, 9 silent refused, 5 failed",
         "agent-stopped",
@@ -85,15 +86,15 @@ const CASES: &[(&str, &str)] = &[
     ),
     ("n1 failed: 5 failed", "unconfirmed"),
     ("n1 failed:", "inconclusive"),
-    // Suspected: it may still answer.
+    // The node is suspected, and may still respond.
     ("n1 alive: 1 silent refused, 1 suspected", "agent-stopped"),
     ("n1 alive: 2 silent down x2, 1 suspected", "inconclusive"),
-    // It is too early to tell, and then it is not.
+    // More failed probes make the same evidence conclusive.
     ("n1 alive: 2 silent down x4, 1 suspected", "unreachable"),
-    // Others said how their connections ended.
+    // Suspect messages carried the TCP outcomes of other members.
     ("n1 failed: 9 suspected refused, 5 failed", "agent-stopped"),
     ("n1 failed: 9 suspected down, 5 failed", "unreachable"),
-    // It failed three hours ago, and its machine is up or down now.
+    // The node failed three hours ago, and its host is now up or down.
     (
         "n1 failed: 10800 silent down, 10790 failed, 2 stream down x900",
         "unreachable",
@@ -106,12 +107,12 @@ const CASES: &[(&str, &str)] = &[
         "n1 failed: 10800 relayed, 10795 silent down, 10790 failed, 2 stream down x9",
         "unreachable",
     ),
-    // Another cluster has its address.
+    // Another cluster has taken over the address.
     (
         "n1 failed: 50 silent refused, 45 failed, 5 stream closed x9",
         "foreign-service",
     ),
-    // Packets get lost until it seems to have failed.
+    // Packet loss makes the node appear failed.
     (
         "n1 failed: 50 relayed, 60 silent down, 40 silent mute, 30 failed",
         "packet-loss",
@@ -120,7 +121,7 @@ const CASES: &[(&str, &str)] = &[
         "n1 failed: 50 silent down, 45 silent mute, 30 failed",
         "packet-loss",
     ),
-    // Two machines have its address.
+    // Two hosts share the address.
     (
         "n1 failed: 50 back, 9 silent closed, 5 failed / n2 failed: 60 mistaken x50",
         "address-conflict",
@@ -129,12 +130,12 @@ const CASES: &[(&str, &str)] = &[
         "n1 alive: 9 silent closed, 8 refuted / n2 alive: 7 mistaken / n3 alive:",
         "address-conflict",
     ),
-    // Whoever tells has the trouble.
+    // The reporter is at fault.
     ("n1 failed! alone=9: 9 silent down, 5 failed", "isolated"),
     ("n1 alive alone=9: 3 silent down", "isolated"),
     ("n3 alive alone=9:", "isolated"),
     ("n1 alive!: / n3 alive!:", "isolated"),
-    // It is back, and says why.
+    // The node has recovered and reports the cause itself.
     (
         "n1 alive: 50 silent down, 45 failed, 5 back / n3 alive started=8 booted=30:",
         "host-rebooted",
@@ -159,12 +160,12 @@ const CASES: &[(&str, &str)] = &[
         "n1 alive: 50 silent refused, 45 failed, 5 back / n3 alive:",
         "connections-refused",
     ),
-    // It was started again long after that.
+    // The restart happened long after the incident.
     (
         "n1 alive: 9000 silent down, 8990 failed, 8000 back / n3 alive started=60 booted=99999:",
         "unreachable",
     ),
-    // Nobody noticed that it was gone.
+    // No member noticed the restart.
     (
         "n1 alive: 4 joined 60 / n3 alive started=5 booted=9000:",
         "agent-stopped",
@@ -177,17 +178,17 @@ const CASES: &[(&str, &str)] = &[
         "n1 alive: 4 joined 600 / n3 alive started=500 booted=9000:",
         "healthy",
     ),
-    // It was started once, and the message took long.
+    // The node started only once, and its join intent was delayed.
     (
         "n1 alive: 4 joined 4 / n3 alive started=9 booted=9000:",
         "healthy",
     ),
-    // It was paused for longer than it had run before.
+    // The node was suspended for longer than its previous uptime.
     (
         "n1 alive: 900 silent down, 895 failed, 5 back / n3 alive started=90 booted=9000:",
         "unreachable",
     ),
-    // It tells nothing, as Serf's agents do.
+    // The node sends no report, like a Serf agent.
     ("n1 alive: 50 silent down, 45 failed, 5 back", "unreachable"),
     (
         "n1 alive: 50 silent refused, 45 failed, 5 back",
@@ -197,12 +198,12 @@ const CASES: &[(&str, &str)] = &[
         "n1 alive: 50 silent mute, 45 failed, 5 back",
         "agent-unresponsive",
     ),
-    // All others were paused.
+    // All other members were suspended.
     (
         "n1 alive! held=15: 9 silent mute / n2 alive! held=15: / n3 alive!: 9 suspected",
         "faulty-observer",
     ),
-    // It loses packets, and so accuses all others.
+    // The node loses packets, and therefore suspects all other members.
     (
         "n1 alive: 50 relayed x3, 45 direct, 20 silent down, 18 refuted / n2 alive: 40 relayed, 25 direct / n3 alive!: 9 unanswered",
         "packet-loss",
@@ -211,7 +212,7 @@ const CASES: &[(&str, &str)] = &[
         "n1 alive: 50 relayed x3, 55 silent mute, 45 silent down, 40 failed, 35 back / n3 alive!: 44 unanswered",
         "packet-loss",
     ),
-    // Alive.
+    // The node is alive.
     ("n1 alive:", "healthy"),
     ("n1 alive: / n3 alive:", "healthy"),
     ("n3 alive!:", "isolated"),
@@ -232,12 +233,12 @@ const CASES: &[(&str, &str)] = &[
         "n1 alive: 9 suspected, 8 refuted / n3 alive:",
         "unconfirmed",
     ),
-    // It was restarted so quickly that nobody declared it failed.
+    // The node restarted before any member declared it failed.
     (
         "n1 alive: 9 silent refused, 9 suspected, 8 refuted / n3 alive started=8:",
         "agent-stopped",
     ),
-    // A short pause does not explain lasting trouble.
+    // A short stall does not explain a lasting problem.
     ("n1 alive: 5 tcp x9 / n3 alive: 5 late-turn", "udp-blocked"),
     (
         "n1 alive: 5 relayed, 4 direct / n3 alive: 5 late-turn",
@@ -277,9 +278,9 @@ const CASES: &[(&str, &str)] = &[
     ),
     ("n1 alive: 3 stream mute", "large-packets-dropped"),
     ("n1 alive: 5 stream down", "tcp-blocked"),
-    // It has just ended, or was started again, and no probe has met it since.
+    // The agent has just exited or restarted, and has not been probed since.
     ("n1 alive: 3 stream refused", "inconclusive"),
-    // One of Serf's agents does not say when it has started.
+    // A Serf agent does not report its start time.
     ("n1 alive: 12..3 stream refused x2", "inconclusive"),
     ("n1 alive: 13..3 stream refused x2", "tcp-blocked"),
     (
@@ -294,10 +295,10 @@ const CASES: &[(&str, &str)] = &[
         "n1 alive: 9 relayed x4, 8 direct, 7 stream down x2 / n3 alive:",
         "replies-only",
     ),
-    // The processor was busy meanwhile.
+    // The CPU was busy at the same time.
     ("n1 alive: 5 stream down / n2 alive: 9 late", "tcp-blocked"),
     ("n1 alive: 5 late", "high-latency"),
-    // The answers came after the ends of the probes.
+    // The acks arrived after the probes had ended.
     (
         "n1 alive: 9 silent down, 8 late, 8 refuted, 5 silent down, 4 late, 3 refuted",
         "high-latency",
@@ -316,8 +317,8 @@ fn addr(last: u8) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, last], 7946))
 }
 
-fn probed(answer: Answer, tcp: Tcp, packet_bytes: u32) -> Note {
-    Note::Probed(Box::new(HardProbe {
+fn probed(answer: AckPath, tcp: Tcp, packet_bytes: u32) -> Note {
+    Note::Probed(Box::new(DegradedProbe {
         answer,
         tcp,
         relays: vec!["n4".into()],
@@ -337,16 +338,16 @@ fn tcp(word: Option<&&str>) -> Tcp {
     }
 }
 
-fn remark(text: &str) -> Remark {
+fn remark(text: &str) -> Observation {
     let words: Vec<&str> = text.split_whitespace().collect();
     let more = words.get(2);
     let both = || Box::new((addr(3), addr(9)));
     let note = match words[1] {
-        "silent" => probed(Answer::None, tcp(more), 80),
-        "relayed" => probed(Answer::Relayed, Tcp::Untried, 80),
-        "tcp" => probed(Answer::Tcp, Tcp::Answered, 80),
-        "large" => probed(Answer::Tcp, Tcp::Answered, 900),
-        "late" => probed(Answer::Late, Tcp::Answered, 80),
+        "silent" => probed(AckPath::None, tcp(more), 80),
+        "relayed" => probed(AckPath::Relayed, Tcp::Untried, 80),
+        "tcp" => probed(AckPath::Tcp, Tcp::Answered, 80),
+        "large" => probed(AckPath::Tcp, Tcp::Answered, 900),
+        "late" => probed(AckPath::Late, Tcp::Answered, 80),
         "direct" => Note::Direct(90),
         "stream" => Note::Stream(tcp(more)),
         "suspected" => Note::Suspected("n1".into(), more.map_or(Tcp::Untried, |_| tcp(more))),
@@ -369,7 +370,7 @@ fn remark(text: &str) -> Remark {
     let (first, last) = words[0].split_once("..").unwrap_or((words[0], words[0]));
     let [first, last] = [first, last].map(|age| age.parse::<u32>().unwrap() * 1000);
     let count = words.last().and_then(|word| word.strip_prefix('x'));
-    Remark {
+    Observation {
         first,
         last,
         count: count.map_or(1, |count| count.parse().unwrap()),
@@ -377,7 +378,7 @@ fn remark(text: &str) -> Remark {
     }
 }
 
-fn account(text: &str) -> Account {
+fn account(text: &str) -> NodeReport {
     let (head, remarks) = text.split_once(':').unwrap();
     let (from, rest) = head.trim().split_once(' ').unwrap();
     let (status, knows) = rest.split_once(' ').unwrap_or((rest, ""));
@@ -388,7 +389,7 @@ fn account(text: &str) -> Account {
     };
     let hears = [('+', true), ('-', false)];
     let hears = hears.into_iter().find(|(mark, _)| status.contains(*mark));
-    Account {
+    NodeReport {
         from: from.to_owned(),
         status: match status.trim_end_matches(['!', '+', '-', '0']) {
             "alive" => MemberStatus::Alive,
@@ -398,7 +399,7 @@ fn account(text: &str) -> Account {
         },
         addr: Some(addr(3)),
         others: if status.contains('0') { 0 } else { 3 },
-        others_hard: if status.contains('!') { 2 } else { 0 },
+        others_degraded: if status.contains('!') { 2 } else { 0 },
         hears_it: hears.map(|(_, hears)| hears),
         run: Run {
             started: known("started").unwrap_or(u32::MAX),
@@ -413,15 +414,15 @@ fn account(text: &str) -> Account {
             .filter(|it| !it.trim().is_empty())
             .map(remark)
             .collect(),
-        ..Account::default()
+        ..NodeReport::default()
     }
 }
 
 #[test]
-fn each_trouble_has_its_cause() {
+fn each_case_yields_expected_cause() {
     let mut wrong = Vec::new();
     for (accounts, cause) in CASES {
-        let told: Vec<Account> = accounts.split('/').map(account).collect();
+        let told: Vec<NodeReport> = accounts.split('/').map(account).collect();
         let verdict = judge("n3", &told);
         if verdict.name() != *cause {
             wrong.push(format!("{accounts}: {cause}, not {verdict:?}"));
@@ -430,13 +431,13 @@ fn each_trouble_has_its_cause() {
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
-/// `why` without a name gets shorter accounts than `why NAME`, the shorter the more members have failed.
+/// `why` without a name gets shorter reports than `why NAME`, and the reports shrink as more members fail.
 #[test]
-fn a_cause_is_the_same_among_other_failures() {
+fn brief_reports_yield_same_cause() {
     let restarted_and_killed = "n1 failed: 9 silent refused, 12 heard 3, 11 refuted, 5 failed";
     let cases = CASES.iter().map(|(accounts, _)| *accounts);
     for accounts in cases.chain([restarted_and_killed]) {
-        let whole: Vec<Account> = accounts.split('/').map(account).collect();
+        let whole: Vec<NodeReport> = accounts.split('/').map(account).collect();
         if whole.iter().any(|it| it.status != MemberStatus::Failed) {
             continue;
         }
@@ -446,9 +447,9 @@ fn a_cause_is_the_same_among_other_failures() {
                 account.remarks.sort_by_key(|remark| remark.last);
                 let from = account.from.clone();
                 let all = std::iter::once(("n3".to_owned(), account));
-                Account::decode_all(&from, &Account::encode_all(all, count, 950))
+                NodeReport::decode_all(&from, &NodeReport::encode_all(all, count, 950))
             });
-            let told: Vec<Account> = told.map(|(_, account)| account).collect();
+            let told: Vec<NodeReport> = told.map(|(_, account)| account).collect();
             let (brief, whole) = (judge("n3", &told), judge("n3", &whole));
             assert_eq!(brief.name(), whole.name(), "{accounts}, of {count}");
         }
@@ -460,7 +461,7 @@ fn each_row_of_the_table_has_a_case() {
     let told = CASES
         .iter()
         .map(|(accounts, _)| accounts.split('/').map(account).collect());
-    let told: Vec<Vec<Account>> = told.collect();
+    let told: Vec<Vec<NodeReport>> = told.collect();
     let facts: Vec<Facts<'_>> = told.iter().map(|told| Facts::new("n3", told)).collect();
     let unused = TABLE
         .iter()
@@ -470,11 +471,11 @@ fn each_row_of_the_table_has_a_case() {
 }
 
 #[test]
-fn no_number_is_too_large() {
+fn extreme_values_do_not_overflow() {
     for (accounts, _) in CASES {
-        let mut told: Vec<Account> = accounts.split('/').map(account).collect();
+        let mut told: Vec<NodeReport> = accounts.split('/').map(account).collect();
         for account in &mut told {
-            (account.others, account.others_hard) = (u32::MAX, u32::MAX);
+            (account.others, account.others_degraded) = (u32::MAX, u32::MAX);
             for remark in &mut account.remarks {
                 (remark.first, remark.last, remark.count) = (u32::MAX, u32::MAX, u32::MAX);
             }
@@ -484,7 +485,7 @@ fn no_number_is_too_large() {
 }
 
 #[test]
-fn the_direction_is_told_if_it_is_known() {
+fn verdict_includes_direction_if_known() {
     for (accounts, words) in [
         (
             "n1 alive-: 5 relayed x8",
@@ -504,9 +505,9 @@ fn the_direction_is_told_if_it_is_known() {
     }
 }
 
-/// Otherwise a member that answers first seems to have started after its trouble.
+/// Without this adjustment, a member that responds first would seem to have started after its incident.
 #[test]
-fn answers_that_arrive_apart_tell_of_the_same_time() {
+fn report_ages_are_adjusted_for_arrival_time() {
     let late = account("n1 alive: 10 silent refused, 8 refuted");
     let first = account("n3 alive started=9 booted=9000:");
     let verdict = judge("n3", &[late.clone(), first.clone()]);

@@ -1,13 +1,13 @@
-//! How connections to a member ended, and how packets fared.
+//! Extracts the facts about TCP outcomes and packet delivery.
 
 use super::{Fact, Facts, SAME_ATTEMPT, SAME_TIME, SEVERAL, is_life, is_silence};
-use crate::gossip::diagnostics::journal::{Answer, HardProbe, LARGE_BYTES, Note, Tcp};
-use crate::serf::why::{Account, Remark};
+use crate::gossip::diagnostics::journal::{AckPath, DegradedProbe, LARGE_BYTES, Note, Tcp};
+use crate::serf::why::{NodeReport, Observation};
 
-/// The same as [`SEVERAL`] for the probes of all members, of which each member gets one in every interval.
+/// The equivalent of [`SEVERAL`] for the probes of all members combined. A member is probed about once per interval.
 const STEADY_OF_ALL: u32 = 6;
 
-/// How far an attempt over TCP came, if the note tells of one.
+/// The outcome of the failed TCP attempt that a note records, if any.
 fn attempt(note: &Note) -> Option<Tcp> {
     let tcp = match note {
         Note::Probed(probe) => probe.tcp,
@@ -18,11 +18,12 @@ fn attempt(note: &Note) -> Option<Tcp> {
 }
 
 impl<'a> Facts<'a> {
-    /// How connections to it ended: for a member that is gone, the latest ones, and otherwise the first.
+    /// Records the TCP outcome, using the latest attempts for a member that is down and the earliest attempts otherwise.
     pub(super) fn note_connections(&mut self) {
         if self.has(Fact::Present) {
-            // It was started again before anybody declared it failed.
-            let is_refused = |it: &HardProbe| (it.answer, it.tcp) == (Answer::None, Tcp::Refused);
+            // The agent was restarted before any member declared it failed.
+            let is_refused =
+                |it: &DegradedProbe| (it.answer, it.tcp) == (AckPath::None, Tcp::Refused);
             let is_refused = self.hard_probes().any(|(_, probe, _)| is_refused(probe));
             return self.note(Fact::Refused, is_refused);
         }
@@ -52,13 +53,15 @@ impl<'a> Facts<'a> {
         let ends: Vec<(u32, Fact)> = ends.collect();
         if let Some((rank, end)) = ends.iter().max_by_key(|(rank, _)| *rank) {
             self.note(*end, true);
-            // Packets that get lost end connections in several ways.
+            // Packet loss produces a mix of TCP outcomes.
             let is_mixed = *end == Fact::Mute && ends.iter().any(|(other, _)| other < rank);
             self.note(Fact::Unconnected, is_mixed);
         }
     }
 
-    fn hard_probes(&self) -> impl Iterator<Item = (&'a Account, &'a HardProbe, u32)> + use<'a> {
+    fn hard_probes(
+        &self,
+    ) -> impl Iterator<Item = (&'a NodeReport, &'a DegradedProbe, u32)> + use<'a> {
         self.remarks()
             .filter_map(|(by, remark)| match &remark.note {
                 Note::Probed(probe) => Some((by, &**probe, remark.count)),
@@ -66,15 +69,15 @@ impl<'a> Facts<'a> {
             })
     }
 
-    /// How packets fared.
+    /// Records the facts about packet delivery.
     pub(super) fn note_packets(&mut self) {
-        let answers = |wanted: Answer| {
+        let answers = |wanted: AckPath| {
             self.count(|_, it| matches!(&it.note, Note::Probed(probe) if probe.answer == wanted))
         };
-        let (none, late) = (answers(Answer::None), answers(Answer::Late));
-        let (relayed, tcp) = (answers(Answer::Relayed), answers(Answer::Tcp));
+        let (none, late) = (answers(AckPath::None), answers(AckPath::Late));
+        let (relayed, tcp) = (answers(AckPath::Relayed), answers(AckPath::Tcp));
         let lost = self.hard_probes();
-        let lost = lost.filter(|(_, probe, _)| probe.answer != Answer::Late);
+        let lost = lost.filter(|(_, probe, _)| probe.answer != AckPath::Late);
         let (mut small_lost, mut largest_lost) = (0u32, 0);
         for (_, probe, count) in lost {
             let lost = if probe.is_large() { 0 } else { count };
@@ -88,7 +91,7 @@ impl<'a> Facts<'a> {
         let (direct, largest) = direct.fold((0u32, 0), |(count, largest), (more, bytes)| {
             (more.saturating_add(count), bytes.max(largest))
         });
-        // A late answer comes after its probe has ended without one.
+        // A late ack arrives after its probe has already been counted as lost.
         let small_lost = small_lost.saturating_sub(late);
         let is_present = self.has(Fact::Present);
         self.note(Fact::SmallLost, small_lost > 0);
@@ -109,19 +112,21 @@ impl<'a> Facts<'a> {
         self.note(Fact::NoStreams, is_present && no_streams > 0);
         self.note(Fact::Late, late > 0 && late >= none);
         let failures = small_lost.saturating_add(no_streams);
-        let is_content = |own: &Account| own.others_hard == 0 && own.run.unanswered.is_none();
+        let is_content =
+            |own: &NodeReport| own.others_degraded == 0 && own.run.unanswered.is_none();
         let is_content = self.own().is_some_and(is_content);
         self.note(Fact::Content, is_content && failures >= SEVERAL);
         let detour = !self.detour().is_empty() && none.max(late).max(tcp) == 0;
         self.note(Fact::Relayed, detour);
-        // On a busy machine, some answers over TCP are too late.
+        // On a busy host, some TCP acks arrive too late.
         let is_tcp_only = tcp >= STEADY_OF_ALL.max(none.saturating_mul(2));
         self.note(Fact::TcpOnly, is_tcp_only && late.max(relayed) == 0);
     }
 
-    /// Whether a remark tells that connections don't get through. A machine also refuses them if its agent has just ended: so that counts
-    /// only if the agent says that it ran then, or if it goes on for longer than probes need to miss an agent.
-    fn is_blocked_stream(&self, remark: &Remark) -> bool {
+    /// Whether a remark shows that TCP is blocked. A host also refuses connections just after its agent exits. A refusal
+    /// therefore counts only if the agent reports that it was running, or if refusals continue for longer than failure detection
+    /// takes.
+    fn is_blocked_stream(&self, remark: &Observation) -> bool {
         match remark.note {
             Note::Stream(Tcp::NoConnection) => true,
             Note::Stream(Tcp::Refused) => match self.own() {
@@ -132,7 +137,7 @@ impl<'a> Facts<'a> {
         }
     }
 
-    /// Whether it answered between its first silence and its failure.
+    /// Whether the subject showed a sign of life between its first failed probe and its failure.
     fn lived_between(&self) -> bool {
         let silent = self.remarks().filter(|(_, it)| is_silence(&it.note));
         let begin = silent.map(|(_, remark)| remark.first).max();
@@ -141,19 +146,19 @@ impl<'a> Facts<'a> {
         lives.any(|(_, it)| between.contains(&it.last))
     }
 
-    /// The members whose packets take the way through others.
+    /// The reporters that reach the subject only through indirect probes.
     pub(in crate::serf::why) fn detour(&self) -> Vec<String> {
         self.tellers(|account| {
-            let is_relayed = |by: &Account, it: &Remark| {
-                let is_it = |probe: &HardProbe| probe.answer == Answer::Relayed;
+            let is_relayed = |by: &NodeReport, it: &Observation| {
+                let is_it = |probe: &DegradedProbe| probe.answer == AckPath::Relayed;
                 by.from == account.from && matches!(&it.note, Note::Probed(probe) if is_it(probe))
             };
-            // Where a third of the packets get lost each way, four in a row are no rare chance.
+            // With one-third packet loss in each direction, four consecutive indirect acks are not unusual.
             self.count(is_relayed) >= 2 * SEVERAL
         })
     }
 
-    /// Whether packets from it arrive where packets to it get lost, if all agree.
+    /// Whether packets from the subject reach the reporters whose own packets are lost. `None` unless those reporters agree.
     pub(in crate::serf::why) fn hears(&self) -> Option<bool> {
         let mut hears = self.accounts.iter().filter_map(|it| it.hears_it);
         let first = hears.next()?;

@@ -1,4 +1,5 @@
-//! Compares outboxes, which refer to shared records, with a model that copies them for each client.
+//! Model-based tests that compare outboxes, which reference shared records, with a model that copies every record for each
+//! client.
 
 use std::collections::VecDeque;
 
@@ -20,29 +21,29 @@ enum Step {
         client: usize,
         bytes: usize,
     },
-    /// Sends a part of a response to these clients.
-    Share {
+    /// Sends a shared response part to the selected clients.
+    TimeSlice {
         to: [bool; CLIENTS],
         bytes: usize,
     },
-    /// The client's last response has more parts to come, or it has all.
+    /// Marks the client's latest response as complete or incomplete.
     Complete {
         client: usize,
         is_complete: bool,
     },
-    /// Publishes a record for these clients, each with its Seq.
+    /// Publishes a record to the selected clients, each with its own `Seq`.
     Publish {
         body: usize,
         is_query: bool,
         to: [Option<u64>; CLIENTS],
     },
-    /// Publishes several records together, for clients with limited room.
+    /// Publishes a batch of records, of which each client can accept a limited number.
     Burst {
         bodies: Vec<usize>,
         to: [Option<u64>; CLIENTS],
         room: [usize; CLIENTS],
     },
-    /// The socket takes some of the bytes.
+    /// The socket accepts some of the pending bytes.
     Take {
         client: usize,
         share: Index,
@@ -62,7 +63,7 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         2 => (0..CLIENTS, prop_oneof![9 => 0..400usize, 1 => 0..200_000usize])
             .prop_map(|(client, bytes)| Step::Respond { client, bytes }),
-        2 => (any::<[bool; CLIENTS]>(), size()).prop_map(|(to, bytes)| Step::Share { to, bytes }),
+        2 => (any::<[bool; CLIENTS]>(), size()).prop_map(|(to, bytes)| Step::TimeSlice { to, bytes }),
         2 => (0..CLIENTS, any::<bool>()).prop_map(|(client, is_complete)| Step::Complete { client, is_complete }),
         6 => (size(), any::<bool>(), [seq(), seq(), seq(), seq()])
             .prop_map(|(body, is_query, to)| Step::Publish { body, is_query, to }),
@@ -74,7 +75,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A response, or the copy of a record.
+/// A response or a copy of a record in the model.
 #[derive(Debug)]
 struct Piece {
     record: Option<(u64, u64)>,
@@ -86,7 +87,7 @@ struct Piece {
 struct Client {
     outbox: Outbox,
     copies: VecDeque<Piece>,
-    /// Number of copies before the place of a response that is not complete.
+    /// Number of copies queued before the gap of an incomplete response.
     gap: Option<usize>,
     queries: u64,
 }
@@ -115,7 +116,7 @@ impl Client {
         }
     }
 
-    /// The bytes that the socket would have taken from copies.
+    /// Consumes `count` bytes from the model and returns them.
     fn take_copies(&mut self, mut count: usize) -> Vec<u8> {
         let mut taken = Vec::new();
         while count > 0
@@ -137,7 +138,7 @@ impl Client {
 #[derive(Default)]
 struct World {
     shared: Shared,
-    gathered: Gathered,
+    gathered: GatherBuffer,
     clients: [Client; CLIENTS],
     next_byte: u8,
     published: u64,
@@ -161,7 +162,7 @@ impl World {
                     .append(&mut self.shared, |out| out.extend_from_slice(&bytes));
                 client.wait(None, bytes);
             }
-            Step::Share { to, bytes } => {
+            Step::TimeSlice { to, bytes } => {
                 let bytes = self.bytes(bytes);
                 let part = Counted::new(bytes.clone(), 0, &self.shared.parts);
                 let clients = self.clients.iter_mut().zip(to);
@@ -218,7 +219,7 @@ impl World {
         }
     }
 
-    /// The socket takes as many of the bytes as `some` returns.
+    /// Simulates a write in which the socket accepts the number of bytes that `some` returns.
     fn take(&mut self, client: usize, some: impl FnOnce(usize) -> usize) {
         let client = &mut self.clients[client];
         let pending = client.outbox.pending(&self.shared.log, &mut self.gathered);
@@ -229,7 +230,7 @@ impl World {
             let taken = pending[..some(pending.len())].to_vec();
             client.outbox.consume(&mut self.shared, taken.len());
             let copies = client.take_copies(taken.len());
-            assert!(taken == copies, "other bytes than copies would have been");
+            assert!(taken == copies, "output differs from the model");
         }
     }
 
@@ -284,14 +285,14 @@ impl World {
             }
         }
         self.published = first.map_or(self.published, |first| first + bodies.len() as u64 - 1);
-        self.shared.log.hand_over();
+        self.shared.log.finish_fan_out();
     }
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
     #[test]
-    fn clients_get_the_bytes_that_copies_would_have_given(steps in proptest::collection::vec(step(), 1..120)) {
+    fn outbox_output_matches_copying_model(steps in proptest::collection::vec(step(), 1..120)) {
         let mut world = World::default();
         for step in steps {
             world.carry_out(step);
@@ -322,7 +323,7 @@ fn a_slow_reader_does_not_shrink_the_batches_of_others() {
     };
     publish(&mut world, false, [Some(1), None, None, None]);
     let first = world.clients[0].outbox.len();
-    // Queries are assembled, once for both clients.
+    // Both clients have the same run of queries, so they could share one gathered buffer.
     for _ in 0..200 {
         publish(&mut world, true, [Some(1), Some(1), None, None]);
     }
@@ -352,7 +353,7 @@ fn sent_responses_are_released_while_others_wait() {
 }
 
 #[test]
-fn records_that_nobody_gets_use_no_memory() {
+fn undelivered_records_use_no_memory() {
     let mut world = World::default();
     world.publish(&[500], false, [Some(1), None, None, None], [1; CLIENTS]);
     let before = world.shared.log.memory();
@@ -364,7 +365,7 @@ fn records_that_nobody_gets_use_no_memory() {
 }
 
 #[test]
-fn memory_that_nobody_takes_is_given_back() {
+fn buffer_pool_is_bounded_and_freed() {
     let mut shared = Shared::default();
     let use_some = |shared: &mut Shared, count: usize| {
         let taken: Vec<_> = (0..count).map(|_| shared.buffers.take()).collect();
