@@ -283,7 +283,7 @@ fn event_above_udp_limit_is_dropped() {
 }
 
 #[test]
-fn oversized_queries_are_refused_with_size_and_limit() {
+fn query_larger_than_a_datagram_is_rejected_whatever_the_configured_limit() {
     let mut scene = Scene::with(|config| config.query_bytes_max = 100_000);
     scene.meet("n2", 2);
     let request = QueryRequest {
@@ -291,11 +291,6 @@ fn oversized_queries_are_refused_with_size_and_limit() {
         payload: Some(vec![8; 70_000]),
         ..QueryRequest::default()
     };
-    let error = scene
-        .serf
-        .query(scene.now, request)
-        .unwrap_err()
-        .to_string();
-    let (start, end) = ("a message of 70", " bytes exceeds the limit of 65507");
-    assert!(error.starts_with(start) && error.ends_with(end), "{error}");
+    let result = scene.serf.query(scene.now, request);
+    assert_eq!(result, Err(ClusterError::QueryTooLarge(65_507)));
 }
