@@ -20,8 +20,8 @@ const IDLE_TIMERS_MAX: usize = 8;
 /// Maximum number of streams that a node uses to reconnect to absent members.
 const RECONNECT_STREAMS_MAX: usize = 16;
 
-/// So many records fit into the queue of a client.
-const RECORDS_AT_ONCE_MAX: usize = 1000;
+/// More events than this at one instant are a burst or a catch-up.
+const RECORDS_AT_ONCE_MAX: usize = 100;
 
 /// Checks at every step.
 impl Chaos {
@@ -57,7 +57,7 @@ impl Chaos {
         let mut told = std::mem::take(&mut process.told);
         told.extend(process.take_told());
         let any = !told.is_empty();
-        if told.len() > RECORDS_AT_ONCE_MAX {
+        if told.len() > RECORDS_AT_ONCE_MAX && process.hub.sessions().figures().dropped > 0 {
             // Simulated clients cannot read between the turns of one instant, so a long catch-up overflows their queues.
             let clients = self.clients.values_mut();
             for client in clients.filter(|client| client.node == node) {
