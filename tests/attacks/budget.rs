@@ -112,6 +112,23 @@ fn burst_with_a_slow_handler_and_a_stalled_client_is_shed() {
 }
 
 #[test]
+fn large_events_and_long_joins_stay_within_the_budget() {
+    for name in [
+        "1000 events of 60 KB",
+        "100 clients at once, each joins 3000 names",
+    ] {
+        let mut cases = [open::CASES, open::FLOODS, together::CASES]
+            .into_iter()
+            .flatten();
+        let case = cases.find(|case| case.name == name).unwrap();
+        assert!(
+            SmallHost::start(8 * MIB, false, &[]).survives(case),
+            "{name}"
+        );
+    }
+}
+
+#[test]
 #[ignore = "takes minutes"]
 fn no_attack_exceeds_a_budget_of_8_mib() {
     let mut exceeded = Vec::new();

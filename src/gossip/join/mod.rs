@@ -195,7 +195,17 @@ impl Joins {
         self.next_join += 1;
         let mut rest = Vec::new();
         let mut failures = Vec::new();
-        for (place, text) in addresses.iter().enumerate() {
+        let room = match whose {
+            JoinFor::Client => self.room(cx),
+            JoinFor::Node => addresses.len(),
+        };
+        if addresses.len() > room {
+            let skipped = addresses.len() - room;
+            let error = format!("Skipped {skipped} addresses: too many joins are pending");
+            log::warn!("memberlist: {error}");
+            failures.push((room, error));
+        }
+        for (place, text) in addresses.iter().enumerate().take(room) {
             match JoinAddress::parse(text, members.default_port) {
                 Ok(address) => {
                     let ips = address.ips();
@@ -232,6 +242,14 @@ impl Joins {
         self.go_on(cx, members);
         self.end_if_done(cx, number);
         number
+    }
+
+    /// How many addresses of a new client join fit into the memory budget. A few always do, so no client can lock out the others.
+    fn room(&self, cx: &Context) -> usize {
+        let joins = self.joins.values();
+        let held: usize = joins.map(|it| it.rest.len() + it.failures.len()).sum();
+        let room = cx.memory.remembered_entries().saturating_sub(held);
+        room.max(PER_JOIN_MAX)
     }
 
     /// Cancels a join and its attempts without reporting a result.

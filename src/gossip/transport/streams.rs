@@ -355,7 +355,8 @@ impl Streams {
             }
             Purpose::User(message) => {
                 let message = message.clone();
-                self.write(cx, id, &message);
+                // The message stops counting against the sender's queue now, so it must not wait in another queue for compression.
+                self.seal_and_write(cx, id, &message);
                 self.close(cx, id);
                 cx.act(Action::NoteSent(id));
             }
