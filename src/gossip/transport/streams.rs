@@ -12,6 +12,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
+use std::time::Instant;
 
 use log::{debug, error};
 
@@ -53,6 +54,7 @@ struct Stream {
     role: Role,
     reader: StreamReader,
     peer: SocketAddr,
+    opened: Instant,
     connected: bool,
     /// The outcome of the connection attempt, if it cannot be inferred from how the stream ended.
     outcome: Option<Tcp>,
@@ -70,12 +72,14 @@ struct Stream {
 
 impl Stream {
     /// Classifies a failed connection attempt.
-    fn outcome(&self, reason: Reason) -> Tcp {
+    fn outcome(&self, cx: &Context, reason: Reason) -> Tcp {
+        // A peer that closes this late has timed out waiting for the request, rather than rejected it.
+        let is_late = cx.now >= self.opened + cx.timing.stream_timeout / 2;
         match (self.outcome, reason) {
             (Some(outcome), _) => outcome,
             _ if !self.connected => Tcp::NoConnection,
             (None, Reason::Decrypt | Reason::Label) => Tcp::OtherKey,
-            _ if self.ended.is_some() || !self.silent => Tcp::Closed,
+            _ if !self.silent || self.ended.is_some() && !is_late => Tcp::Closed,
             _ => Tcp::Mute,
         }
     }
@@ -167,6 +171,7 @@ impl Streams {
             role,
             reader: StreamReader::with_limit(speaker, cx.memory.stream_message_bytes()),
             peer,
+            opened: cx.now,
             connected: accepted,
             outcome: None,
             timer: cx.timers.insert(until, Timer::Stream(id)),
@@ -588,7 +593,7 @@ impl Streams {
             return;
         };
         let to = stream.peer;
-        let outcome = stream.outcome(reason);
+        let outcome = stream.outcome(cx, reason);
         match stream.role {
             Role::Opened(purpose) => {
                 count_failed(cx, id, to, reason);
