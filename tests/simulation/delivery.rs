@@ -231,6 +231,23 @@ fn node_that_was_down_with_a_snapshot_gets_exactly_what_it_missed() {
 }
 
 #[test]
+fn node_whose_peers_left_before_it_stopped_catches_up() {
+    let mut scenario = Scenario::new(6, 2);
+    scenario
+        .world
+        .with(0, |serf, now| serf.start(now, Operation::Leave));
+    scenario.run(10 * SECOND);
+    scenario.destroy(0);
+    scenario.stop(1);
+    scenario.start(0);
+    scenario.stream(&[0], 5, 3 * SECOND);
+    scenario.start(1);
+    scenario.world.join(1, 0);
+    scenario.assert_complete_after(3 * SECOND);
+    assert_eq!(scenario.history.delivered(1), 5);
+}
+
+#[test]
 fn catch_up_keeps_the_order_between_senders() {
     let mut scenario = Scenario::new(7, 3);
     scenario.stop(2);

@@ -98,7 +98,7 @@ impl History {
         let has_others = listed.any(|name| **name != format!("n{node}"));
         let earlier = self.receivers.remove(&node);
         let mut receiver = match earlier {
-            Some(earlier) if has_others && snapshot.horizon.is_some() => earlier,
+            Some(earlier) if snapshot.horizon.is_some() => earlier,
             // A snapshot without a horizon makes the node fetch older events, but promises none.
             _ => Receiver {
                 run: None,

@@ -85,8 +85,8 @@ pub(super) struct Delivery {
 
 /// Start, stop and persistence.
 impl Delivery {
-    /// `recovered` is the content of the snapshot, and `returns` tells whether it lists other nodes.
-    pub(super) fn new(config: &SerfConfig, recovered: Option<&Recovered>, returns: bool) -> Self {
+    /// `recovered` is the content of the snapshot, and `has_peers` tells whether it lists other nodes.
+    pub(super) fn new(config: &SerfConfig, recovered: Option<&Recovered>, has_peers: bool) -> Self {
         let started_unix = config
             .wall_clock
             .and_then(|time| Millis::try_from(time.as_millis()).ok());
@@ -95,6 +95,8 @@ impl Delivery {
             Some(Millis::try_from(unix).ok()? - started_unix?).filter(|time| *time <= 0)
         };
         let saved_horizon = recovered.and_then(|recovered| from_unix(recovered.horizon?));
+        // A saved horizon shows that the node has had a peer, even if all its peers left before it stopped.
+        let returns = has_peers || saved_horizon.is_some();
         let horizon = if returns {
             Horizon::restored(saved_horizon, config.replay)
         } else {
@@ -276,12 +278,19 @@ impl Delivery {
     /// Hands this node's events over to another member while the node is leaving. Returns whether the leave has to wait for that.
     ///
     /// Serf agents cannot confirm events, so a node that knows no other members does not wait.
-    pub(super) fn finish_fan_out(&mut self, cx: &Context, is_leaving: bool) -> bool {
+    pub(super) fn hand_over(&mut self, cx: &Context, is_leaving: bool) -> bool {
         let has_peer =
             || self.has_met_serfling() && cx.gossip.present() > 1 + cx.gossip.serf_agents();
         let is_pending = is_leaving && has_peer() && !self.syncs.is_handed_over(&self.inbox);
         self.syncs.set_handover(cx.now, is_pending);
         is_pending
+    }
+
+    /// Whether this node has events that no member has confirmed, and no live member to hand them over to.
+    pub(super) fn has_stranded_events(&self, cx: &Context) -> bool {
+        self.has_met_serfling()
+            && cx.gossip.present() == 1
+            && !self.syncs.is_handed_over(&self.inbox)
     }
 }
 
