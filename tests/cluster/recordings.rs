@@ -145,8 +145,8 @@ fn replayed_key_operation_is_ignored_after_full_restart() {
     }
     .encode(&mut query);
     replay(&query, &nodes[0]);
-    wait_until("both know better", &mut nodes, |nodes| {
-        let ignored = "Ignoring a remove-key query, as b";
+    wait_until("both nodes ignore the query", &mut nodes, |nodes| {
+        let ignored = "Ignoring a remove-key query that b";
         nodes.iter().all(|node| node.agent.log().contains(ignored))
     });
     let list = |node: &mut Node| {
