@@ -14,7 +14,7 @@ fn output(command: &str) -> String {
 /// A sentence with the date, the machine and the versions.
 pub(crate) fn description() -> String {
     format!(
-        "Measured on {} with {} CPUs ({}), Linux {}, serfling {} and {}.",
+        "Measured on {} with {} CPUs ({}), Linux {}, serfling {} and Serf {}.",
         output("date -u +%Y-%m-%d"),
         output("nproc"),
         output("sed -n 's/^model name.*: //p' /proc/cpuinfo"),

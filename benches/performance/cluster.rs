@@ -18,8 +18,8 @@ const RATES: [u64; 9] = [
     100, 1_000, 2_000, 5_000, 10_000, 20_000, 50_000, 100_000, 200_000,
 ];
 const P99_BOUND_MICROS: f64 = 200_000.0;
-/// The flags of the agents whose rate limit is raised.
-const RAISED: [&str; 1] = ["-broadcast-rate=67108864"];
+/// The configuration of the agents whose rate limit is raised.
+const RAISED: &str = r#"{"broadcast_rate": 67108864}"#;
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The result of sending events at one rate.
@@ -119,10 +119,16 @@ fn ramp_up_baseline(transport: &impl Transport) -> Vec<Step> {
 }
 
 pub(crate) fn events() {
+    let config = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&config, RAISED).unwrap();
+    let raised = format!("-config-file={}", config.path().display());
     let mut overload = Vec::new();
     for size in SIZES {
         let mut systems = Vec::new();
-        for (name, flags) in [("serfling", &[][..]), ("serfling, limit raised", &RAISED)] {
+        for (name, flags) in [
+            ("serfling", &[][..]),
+            ("serfling, limit raised", &[&*raised]),
+        ] {
             let cluster = Cluster::start(SERFLING, size, flags);
             systems.push((name, ramp_up(|rate| cluster.send(Some(rate)))));
             let step = cluster.send(None);
