@@ -371,6 +371,7 @@ const RUNNERS: &[(&str, usize, &str)] = &[
         "tests/scripts/machines tests/scripts/container",
     ),
     ("docs/operating.md", 3, "tests/scripts/machines"),
+    ("docs/small-hosts.md", 1, "dist/release"),
     ("docs/performance.md", 1, "benches/performance/main.rs"),
     (
         "docs/upgrade.md",
