@@ -149,7 +149,8 @@ impl Rumors {
 
     /// Sends a message to a member, and piggybacks as many rumors as fit.
     ///
-    /// `arrives` is false if packets to the member are known to get lost.
+    /// `arrives` is false if packets to the member are known to get lost. Such a packet carries no
+    /// rumors, so that the next probe is small and succeeds if only large packets are dropped.
     pub(super) fn piggyback(
         &mut self,
         cx: &mut Context,
@@ -158,9 +159,13 @@ impl Rumors {
         message: &[u8],
         arrives: bool,
     ) {
-        let counts = arrives && !self.recent.contains(&id);
         let mut messages = vec![message.into()];
-        self.fill_packet(cx, members, id, counts, &mut messages);
+        if arrives {
+            let counts = !self.recent.contains(&id);
+            self.fill_packet(cx, members, id, counts, &mut messages);
+        } else {
+            messages.extend(accusation(members, id));
+        }
         // Protocol version 0, because memberlist only knows the receiver's version when it gossips.
         cx.send_packet(to, &messages, 0);
     }
@@ -208,9 +213,7 @@ impl Rumors {
         let Some(node) = members.get(id) else {
             return;
         };
-        if let Some(accusation) = node.accusation(&members.name) {
-            messages.push(Message::Claim(accusation).to_bytes().as_slice().into());
-        }
+        messages.extend(accusation(members, id));
         if node.is_gone() || self.len() == 0 {
             return;
         }
@@ -250,6 +253,12 @@ impl Rumors {
             cx.emit(GossipEvent::BroadcastDone(token));
         }
     }
+}
+
+/// The suspect or dead message about a member that is not alive.
+fn accusation(members: &Members, id: NodeId) -> Option<SharedMessage> {
+    let claim = members.get(id)?.accusation(&members.name)?;
+    Some(Message::Claim(claim).to_bytes().as_slice().into())
 }
 
 fn retransmit_limit(cx: &Context, members: &Members) -> usize {

@@ -261,6 +261,7 @@ const CASES: &[(&str, &str)] = &[
         "packet-loss",
     ),
     ("n1 alive: 5 large x2", "inconclusive"),
+    ("n1 alive: 5 large x9", "inconclusive"),
     ("n1 alive: 5 large x2, 4 direct", "inconclusive"),
     ("n1 alive: 5 large x2, 5 tcp x4", "udp-blocked"),
     ("n1 alive: 5 large x2, 4 direct x4", "large-packets-dropped"),

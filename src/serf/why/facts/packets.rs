@@ -120,6 +120,8 @@ impl<'a> Facts<'a> {
         self.note(Fact::Relayed, detour);
         // On a busy host, some TCP acks arrive too late.
         let is_tcp_only = tcp >= STEADY_OF_ALL.max(none.saturating_mul(2));
+        // Under a steady stream of events every ping is large, and an MTU problem alone can lose them all.
+        let is_tcp_only = is_tcp_only && small_lost > 0;
         self.note(Fact::TcpOnly, is_tcp_only && late.max(relayed) == 0);
     }
 
