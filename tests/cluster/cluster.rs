@@ -122,6 +122,14 @@ impl Node {
     }
 }
 
+/// Lets the events sent so far become stale for a serfling node that starts afterwards.
+///
+/// A node may deliver an event that precedes its start by less than the transit time of a sync (guarantee 6 in
+/// `docs/guarantees.md`). The condition to wait for is therefore the age of the events.
+pub(crate) fn let_events_age() {
+    std::thread::sleep(Duration::from_secs(2));
+}
+
 /// Prints every node's member list and log, then panics.
 pub(crate) fn give_up(why: &str, nodes: &mut [Node]) -> ! {
     for node in &mut *nodes {

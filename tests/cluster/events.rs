@@ -12,7 +12,7 @@ use serfling::gossip::internals::{Claim, Message, Versions, encode_push_pull};
 use serfling::model::QueryRequest;
 use serfling::serf::internals::{PushPullMessage, UserEventMessage};
 
-use crate::cluster::{Node, give_up, wait_for_agreement, wait_until};
+use crate::cluster::{Node, give_up, let_events_age, wait_for_agreement, wait_until};
 use crate::common::agent::Kind;
 use crate::common::{replies, wait_for};
 
@@ -329,6 +329,7 @@ fn replayed_push_pull_does_not_revive_old_events() {
             .user_event("before", &[number], false)
             .unwrap();
     }
+    let_events_age();
     let mut new = Node::start(Serfling, "new", &[]);
     let events = new.stream("user");
 
@@ -363,7 +364,7 @@ fn replayed_push_pull_does_not_revive_old_events() {
     wait_for_agreement(&mut nodes, 2);
     nodes[0].client.user_event("after", &[], false).unwrap();
     match nodes[1].client.next(&events, Some(PATIENCE)).unwrap() {
-        Some(StreamEvent::User(event)) => assert_eq!(event.name, "after"),
+        Some(StreamEvent::User(event)) => assert_eq!(event.name, "after", "{event:?}"),
         other => give_up(&format!("{other:?}"), &mut nodes),
     }
 }

@@ -15,7 +15,7 @@ use serfling::model::KeyOperation;
 use serfling::reactor::system_random;
 use serfling::serf::internals::{NodeKeyRequest, PushPullMessage, QueryMessage, UserEventMessage};
 
-use crate::cluster::{Node, wait_for_agreement, wait_until};
+use crate::cluster::{Node, let_events_age, wait_for_agreement, wait_until};
 use crate::common::agent::{Kind, free_port};
 
 use Kind::{Reference, Serfling};
@@ -71,6 +71,7 @@ fn replayed_response_of_former_member_does_not_revive_old_events() {
             let payload = [number];
             member.client.user_event("before", &payload, false).unwrap();
         }
+        let_events_age();
         let mut new = Node::start(Serfling, "new", &[&encrypt]);
         let events = new.stream("user");
 
