@@ -330,7 +330,12 @@ fn replayed_push_pull_does_not_revive_old_events() {
             .unwrap();
     }
     let_events_age();
-    let mut new = Node::start(Serfling, "new", &[]);
+    // A new node trusts an unsolicited state if its own pull takes more than two probe timeouts, which by default is one second.
+    let config = tempfile::Builder::new().suffix(".json").tempfile().unwrap();
+    let timing = r#"{"probe_interval": "5s", "probe_timeout": "4s"}"#;
+    std::fs::write(&config, timing).unwrap();
+    let config_flag = format!("-config-file={}", config.path().display());
+    let mut new = Node::start(Serfling, "new", &[&config_flag]);
     let events = new.stream("user");
 
     let (mut state, mut push_pull) = (Vec::new(), Vec::new());
