@@ -117,6 +117,14 @@ fn member_pruned_while_running_is_never_reported_failed() {
         let witness = Node::joining(Serfling, "witness", &a, &[]);
         let mut nodes = vec![a, b, removed, witness];
         wait_for_agreement(&mut nodes, 4);
+        // A join intent that is still in flight would be concurrent with the prune, and win.
+        wait_until("the join intents have spread", &mut nodes, |nodes| {
+            let has_joined = |node: &Node| node.agent.log().contains("Join completed");
+            let is_quiet = |node: &mut Node| node.stat("serf", "intent_queue") == 0;
+            nodes[1..].iter().all(has_joined)
+                && nodes.iter_mut().all(is_quiet)
+                && nodes[0].stat("serf", "member_time") >= nodes[2].stat("serf", "member_time")
+        });
         let output = run(
             Serfling,
             nodes[0].agent.rpc_port,
