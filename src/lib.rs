@@ -41,6 +41,7 @@
 //! client                    blocking RPC client
 //! sessions                  protocol-independent client handling
 //! serf                      the Serf protocol, layered on gossip
+//! why                       failure diagnosis: finds causes in the observations of gossip
 //! gossip      mdns          sans-I/O memberlist; sans-I/O multicast DNS
 //! cluster     wire          the backend trait; shared wire formats
 //! model       util          shared data types; general-purpose utilities
@@ -99,6 +100,8 @@ pub mod reactor;
 pub mod rpc;
 #[cfg(feature = "serf")]
 pub mod serf;
+#[cfg(feature = "serf")]
+mod why;
 #[cfg(any(feature = "client", feature = "rpc"))]
 pub use util::secret;
 pub use util::{address, log_ring};

@@ -11,7 +11,7 @@ use super::rpc::{ask, call_failed, connect};
 use super::{CliError, Result};
 use crate::client::QueryReply;
 use crate::model::{MemberStatus, QueryRequest};
-use crate::serf::why::PING_QUERY;
+use crate::why::PING_QUERY;
 
 const WHAT_TO_CHECK: &str = "
 Check that:

@@ -22,8 +22,8 @@ use super::{CliError, Result, fail, wrong};
 use crate::agent::config::similar;
 use crate::client::{Client, ClientError, QueryReply};
 use crate::model::{Member, MemberStatus, QueryRequest};
-use crate::serf::why::{NodeReport, PING_QUERY, question};
 use crate::util::printable::quoted;
+use crate::why::{NodeReport, PING_QUERY, question};
 
 /// How long to wait for responses once all members have acknowledged the query.
 const LATER: Duration = Duration::from_millis(100);

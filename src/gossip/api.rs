@@ -11,8 +11,8 @@ use super::action::{Exchange, Purpose};
 use super::codec::keyring::Keyring;
 use super::codec::message::Message;
 use super::codec::shared_message::SharedMessage;
-use super::diagnostics::journal::{Journal, Note};
-use super::diagnostics::refusals::Refusals;
+use super::diagnostics::journal::{Journal, Observation};
+use super::diagnostics::rejections::Rejections;
 use super::dissemination::{BroadcastOptions, Queue};
 use super::event::GossipEvent;
 use super::failure_detector::paths::Packets;
@@ -172,10 +172,10 @@ impl Gossip {
         }
     }
 
-    /// Adds a note about a node to the journal.
-    pub(crate) fn remember(&mut self, now: Instant, name: &str, note: Note) {
+    /// Adds an observation about a node to the journal.
+    pub(crate) fn record(&mut self, now: Instant, name: &str, observation: Observation) {
         self.cx.now = now;
-        self.cx.note(&self.members, name, note);
+        self.cx.record(&self.members, name, observation);
     }
 
     /// Replaces the keyring. The new primary key encrypts all subsequent messages.
@@ -356,8 +356,8 @@ impl Gossip {
     }
 
     /// Counts of rejected packets and streams, by source and reason.
-    pub const fn refusals(&self) -> &Refusals {
-        &self.cx.refusals
+    pub const fn rejections(&self) -> &Rejections {
+        &self.cx.rejections
     }
 
     /// Whether a live member is a Serf agent or has not been identified yet.

@@ -9,8 +9,8 @@ use super::action::{Exchange, FailedStream, JoinResult, Proof, Purpose, Received
 use super::anti_entropy::push_pull::{SHARED_BYTES_MAX, encode_state};
 use super::codec::message::{Ack, Message};
 use super::codec::stream::{PushPull, StreamMessage};
-use super::diagnostics::journal::{Note, Tcp};
-use super::diagnostics::refusals::Reason;
+use super::diagnostics::journal::{Observation, TcpOutcome};
+use super::diagnostics::rejections::Reason;
 use super::{Gossip, GossipEvent, RequestEvent, StatePeer};
 use crate::model::StreamId;
 
@@ -42,7 +42,7 @@ impl Gossip {
             }
             (None, StreamMessage::Request(request)) => self.accept_request(stream, request),
             (Some(Purpose::Ping { sequence, .. }), _) => {
-                self.probes.handle_tcp(cx, sequence, Tcp::Answered);
+                self.probes.handle_tcp(cx, sequence, TcpOutcome::Acked);
             }
             (None, StreamMessage::PushPull(state)) => {
                 let push_pulls = &mut self.push_pulls;
@@ -109,7 +109,7 @@ impl Gossip {
             purpose => purpose,
         };
         if let Purpose::Exchange(Exchange::Periodic(name)) = &purpose {
-            cx.note(members, name, Note::Stream(outcome));
+            cx.record(members, name, Observation::PushPullFailed(outcome));
         }
         match purpose {
             Purpose::Exchange(exchange) => {

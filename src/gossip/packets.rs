@@ -16,8 +16,8 @@ use super::Gossip;
 use super::challenge::{Challenge, Due, Goal};
 use super::codec::message::{Ack, Claim, Message, NodeState, Ping};
 use super::codec::packet::{Messages, Nesting, PacketError};
-use super::diagnostics::journal::Note;
-use super::diagnostics::refusals::{PACKET, Reason};
+use super::diagnostics::journal::Observation;
+use super::diagnostics::rejections::{PACKET, Reason};
 use super::event::GossipEvent;
 use super::failure_detector::probe::send_indirect_pings;
 use super::failure_detector::responder::Responder;
@@ -54,7 +54,7 @@ impl Gossip {
         cx.counters.packets_in += 1;
         cx.counters.bytes_in += packet.len() as u64;
         if let Err(error) = self.members.admission.check_ip(from.ip()) {
-            cx.refusals.add(from, PACKET, Reason::NotAllowed);
+            cx.rejections.add(from, PACKET, Reason::NotAllowed);
             warn!("memberlist: Rejecting a packet: {error} from={from}");
             return;
         }
@@ -126,7 +126,7 @@ impl Gossip {
             _ => (&mut counters.malformed, Reason::Malformed),
         };
         *counter += 1;
-        self.cx.refusals.add(from, PACKET, reason);
+        self.cx.rejections.add(from, PACKET, reason);
         error!("memberlist: {error} from={from}");
     }
 
@@ -137,7 +137,7 @@ impl Gossip {
             Ok(Message::Ping(ping)) if !ping.node.is_empty() && *ping.node != *members.name => {
                 let node = &ping.node;
                 warn!("memberlist: Got ping for unexpected node '{node}' from={from}");
-                cx.note(members, node, Note::Mistaken);
+                cx.record(members, node, Observation::MisdirectedPing);
                 return false;
             }
             Ok(Message::Ping(ping)) => self.handle_ping(sender, &ping),
@@ -179,7 +179,7 @@ impl Gossip {
                 .get(id)
                 .is_some_and(|it| it.state != NodeState::Alive)
             {
-                cx.note(members, name, Note::Heard(sender.addr.ip()));
+                cx.record(members, name, Observation::PingFrom(sender.addr.ip()));
             }
         } else if !name.is_empty() && members.named(name).is_none() {
             // A member that has just left may ping one last time, and must not be joined.

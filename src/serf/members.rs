@@ -10,9 +10,9 @@ use std::time::Duration;
 use log::{debug, info, warn};
 
 use super::context::{Action, Context, Timer};
+use super::diagnostics;
 use super::member_list::{Cause, IntentReaction, MemberList};
 use super::message::{Intent, JoinMessage};
-use super::why;
 use crate::model::{Member, MemberEvent, MemberEventKind, MemberStatus, NodeInfo, NodeName};
 
 /// Time between checks for members to reap.
@@ -93,7 +93,7 @@ impl Members {
         for member in &event.members {
             // The departure that reports an address change is not a failure to diagnose or to reconnect from.
             if cause != Cause::Moved {
-                why::remember(cx, &self.list, event.kind, &member.name, cause);
+                diagnostics::remember(cx, &self.list, event.kind, &member.name, cause);
             }
             self.log_event(cx, event.kind, member, cause);
             if (event.kind, cause) != (MemberEventKind::Failed, Cause::Moved) {
@@ -128,7 +128,7 @@ impl Members {
             MemberEventKind::Failed => {
                 info!("serf: EventMemberFailed: {name} {addr}");
                 // The cause gets its own line, because scripts parse the last word of the line above.
-                if let Some(verdict) = why::own_verdict(cx, &self.list, name) {
+                if let Some(verdict) = diagnostics::own_verdict(cx, &self.list, name) {
                     info!("serf: {name} has failed: {verdict}");
                 }
             }
@@ -173,7 +173,7 @@ impl Members {
             IntentReaction::Ignore => return false,
             IntentReaction::PassOn if matches!(intent, Intent::Join | Intent::Stay) => {
                 self.readmit(cx, node);
-                why::remember_join(cx, &self.list, node);
+                diagnostics::remember_join(cx, &self.list, node);
             }
             IntentReaction::PassOn => self.remove_missing(cx, node),
             IntentReaction::Removed => warn!(

@@ -15,7 +15,7 @@ use super::files::{Files, TOO_MANY_WAIT, refuse_tags, tags_fit};
 use super::member_list::LEAVE_PROPAGATE_DELAY;
 use super::members::Members;
 use super::message::LeaveMessage;
-use crate::gossip::diagnostics::journal::Note;
+use crate::gossip::diagnostics::journal::Observation;
 use crate::gossip::dissemination::{BroadcastOptions, BroadcastToken};
 use crate::gossip::{JoinFor, Queue};
 use crate::model::{ClusterError, JoinFailures, MemberStatus, OperationId, Outcome, Tags};
@@ -381,7 +381,7 @@ impl Operations {
         if status == Some(MemberStatus::Alive) && node != cx.config.name && !prune {
             warn!("serf: force-leave of '{node}', which is alive and will refute it");
         }
-        cx.gossip.remember(cx.now, node, Note::RemovedHere);
+        cx.gossip.record(cx.now, node, Observation::RemovedLocally);
         let done = WaitingOperation::Done(vec![operation_id], ClusterError::RemovalTimedOut);
         self.intend_leave(cx, members, node, prune, done);
     }

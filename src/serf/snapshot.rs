@@ -29,10 +29,9 @@ use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use serde::{Deserialize, Serialize};
-
 use crate::model::{MemberEvent, MemberEventKind, NodeName};
 use crate::util::lossless;
+use crate::why::LastRun;
 
 /// The default for the longest delay before new lines are appended.
 pub const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
@@ -58,21 +57,6 @@ pub enum SnapshotCommand {
 const RUN: &str = "#run";
 /// Marks a clean shutdown.
 const END: &str = "#end";
-
-/// How a node's last run ended.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum LastRun {
-    /// There is no snapshot, or a Serf agent has written it.
-    #[default]
-    #[serde(rename = "u")]
-    Unknown,
-    /// The node shut down cleanly.
-    #[serde(rename = "e")]
-    Ended,
-    /// The node crashed or was killed.
-    #[serde(rename = "k")]
-    Killed,
-}
 
 impl LastRun {
     /// Derives the result from the last marker in a file.
@@ -327,7 +311,7 @@ impl Snapshot {
     }
 
     /// How the previous run ended.
-    pub const fn last_run(&self) -> LastRun {
+    pub(crate) const fn last_run(&self) -> LastRun {
         self.last_run
     }
 

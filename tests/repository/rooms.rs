@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// The top-level modules, from the lowest layer to the highest. Each may import only the lower modules that are listed for it.
-const ROOMS: [(&str, &[&str]); 17] = [
+const ROOMS: [(&str, &[&str]); 18] = [
     ("util", &[]),
     ("model", &["util"]),
     ("name_map", &["model"]),
@@ -12,7 +12,11 @@ const ROOMS: [(&str, &[&str]); 17] = [
     ("mdns", &["util", "wire"]),
     ("cluster", &["model", "util"]),
     ("gossip", &["model", "name_map", "util"]),
-    ("serf", &["cluster", "gossip", "model", "name_map", "util"]),
+    ("why", &["gossip", "model", "util"]),
+    (
+        "serf",
+        &["cluster", "gossip", "model", "name_map", "util", "why"],
+    ),
     ("sessions", &["cluster", "model", "util", "wire"]),
     ("rpc", &["cluster", "model", "sessions", "util", "wire"]),
     ("http", &["cluster", "model", "sessions", "util", "wire"]),

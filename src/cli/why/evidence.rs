@@ -7,11 +7,11 @@ use std::time::Duration;
 use jiff::ZonedDateTime;
 use serde::Serialize;
 
-use crate::gossip::diagnostics::journal::{AckPath, DegradedProbe, Note, Tcp};
-use crate::serf::why::facts::SAME_TIME;
-use crate::serf::why::words::{NAMES_MAX, list};
-use crate::serf::why::{NodeReport, Observation};
+use crate::gossip::diagnostics::journal::{AckPath, DegradedProbe, Observation, TcpOutcome};
 use crate::util::sort;
+use crate::why::facts::SAME_TIME;
+use crate::why::messages::{NAMES_MAX, list};
+use crate::why::{NodeReport, Record};
 
 /// Maximum number of timeline entries.
 const EVENTS_MAX: usize = 40;
@@ -55,14 +55,14 @@ struct Seen {
 }
 
 impl Seen {
-    fn new(from: &str, remark: &Observation) -> Self {
+    fn new(from: &str, remark: &Record) -> Self {
         let mut seen = Self {
             first: remark.first,
             last: remark.last,
             count: remark.count,
             ..words(from, &remark.note)
         };
-        if let Note::Probed(probe) = &remark.note
+        if let Observation::DegradedProbe(probe) = &remark.note
             && probe.answer == AckPath::None
         {
             seen.relays = probe.relays.iter().map(|relay| relay.to_string()).collect();
@@ -137,7 +137,7 @@ pub(super) fn evidence(accounts: &[NodeReport], now: &ZonedDateTime) -> Vec<Even
 }
 
 /// Describes a note from the journal of member `from`.
-fn words(from: &str, note: &Note) -> Seen {
+fn words(from: &str, note: &Observation) -> Seen {
     let by = |who: &str, rank, what: &str| Seen {
         who: BTreeSet::from([who.to_owned()]),
         what: what.to_owned(),
@@ -150,42 +150,44 @@ fn words(from: &str, note: &Note) -> Seen {
         ..Seen::default()
     };
     match note {
-        Note::Late(millis) => {
+        Observation::Stalled(millis) => {
             let seconds = f64::from(*millis) / 1000.0;
             by(from, 0, &format!("stalled for {seconds:.1} s"))
         }
-        Note::Probed(probe) => Seen {
+        Observation::DegradedProbe(probe) => Seen {
             then: match probe.answer {
-                AckPath::None if probe.tcp != Tcp::Untried => format!(", {}", over_tcp(probe.tcp)),
+                AckPath::None if probe.tcp != TcpOutcome::NotAttempted => {
+                    format!(", {}", over_tcp(probe.tcp))
+                }
                 _ => String::new(),
             },
             ..by(from, 1, probed(probe))
         },
-        Note::Direct(_) => by(from, 1, "probed the node: direct probes work again"),
-        Note::Stream(tcp) => by(
+        Observation::DirectAck(_) => by(from, 1, "probed the node: direct probes work again"),
+        Observation::PushPullFailed(tcp) => by(
             from,
             1,
             &format!("attempted a push/pull sync: {}", over_tcp(*tcp)),
         ),
-        Note::Heard(ip) => by(
+        Observation::PingFrom(ip) => by(
             from,
             1,
             &format!("received pings from the node, sent from {ip}"),
         ),
-        Note::Mistaken => by(
+        Observation::MisdirectedPing => by(
             from,
             1,
             "received pings addressed to the node, so both use the same address",
         ),
-        Note::Claimed(both) => itself(
+        Observation::NameConflict(both) => itself(
             1,
             format!(
                 "agents at {} and {} claimed the node's name",
                 both.0, both.1
             ),
         ),
-        Note::Suspected(by_whom, _) => by(by_whom, 2, "marked the node as suspect"),
-        Note::Unanswered(is_heard) => {
+        Observation::Suspected(by_whom, _) => by(by_whom, 2, "marked the node as suspect"),
+        Observation::Isolated(is_heard) => {
             let what = if *is_heard {
                 "received pings, but no responses from any member"
             } else {
@@ -193,18 +195,18 @@ fn words(from: &str, note: &Note) -> Seen {
             };
             by(from, 1, what)
         }
-        Note::Refuted => itself(3, "the node refuted the suspicion".to_owned()),
-        Note::Moved(both) => itself(
+        Observation::Refuted => itself(3, "the node refuted the suspicion".to_owned()),
+        Observation::AddressChanged(both) => itself(
             3,
             format!("the node's address changed from {} to {}", both.0, both.1),
         ),
-        Note::Failed(Some(by_whom)) => by(by_whom, 4, "declared the node failed"),
-        Note::Failed(None) => itself(4, "the node failed".to_owned()),
-        Note::Left => itself(4, "the node left".to_owned()),
-        Note::RemovedHere => by(from, 4, "ran force-leave for the node"),
-        Note::Removed => itself(5, "the node was removed".to_owned()),
-        Note::Joined(_) => itself(6, "the node announced that it had joined".to_owned()),
-        Note::Returned => itself(6, "the node recovered".to_owned()),
+        Observation::Failed(Some(by_whom)) => by(by_whom, 4, "declared the node failed"),
+        Observation::Failed(None) => itself(4, "the node failed".to_owned()),
+        Observation::Left => itself(4, "the node left".to_owned()),
+        Observation::RemovedLocally => by(from, 4, "ran force-leave for the node"),
+        Observation::Removed => itself(5, "the node was removed".to_owned()),
+        Observation::JoinIntent(_) => itself(6, "the node announced that it had joined".to_owned()),
+        Observation::Recovered => itself(6, "the node recovered".to_owned()),
     }
 }
 
@@ -218,15 +220,15 @@ const fn probed(probe: &DegradedProbe) -> &'static str {
     }
 }
 
-const fn over_tcp(tcp: Tcp) -> &'static str {
+const fn over_tcp(tcp: TcpOutcome) -> &'static str {
     match tcp {
-        Tcp::Untried => "TCP not attempted",
-        Tcp::Answered => "response over TCP",
-        Tcp::Refused => "TCP connection refused",
-        Tcp::NoConnection => "TCP connection failed",
-        Tcp::Mute => "TCP connected but no response",
-        Tcp::Closed => "TCP connection closed without a response",
-        Tcp::OtherKey => "TCP response with a different encryption key or label",
-        Tcp::Refuses => "rejected by the agent over TCP",
+        TcpOutcome::NotAttempted => "TCP not attempted",
+        TcpOutcome::Acked => "response over TCP",
+        TcpOutcome::Refused => "TCP connection refused",
+        TcpOutcome::ConnectFailed => "TCP connection failed",
+        TcpOutcome::NoResponse => "TCP connected but no response",
+        TcpOutcome::Closed => "TCP connection closed without a response",
+        TcpOutcome::KeyMismatch => "TCP response with a different encryption key or label",
+        TcpOutcome::Rejected => "rejected by the agent over TCP",
     }
 }

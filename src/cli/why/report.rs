@@ -10,13 +10,13 @@ use super::evidence::{Event, evidence, time};
 use crate::agent::config::format_duration;
 use crate::cli::output::some_names;
 use crate::cli::texts::fill;
-use crate::gossip::diagnostics::journal::Note;
+use crate::gossip::diagnostics::journal::Observation;
 use crate::model::{Member, MemberStatus};
-use crate::serf::why::NodeReport;
-use crate::serf::why::causes::{Verdict, judge};
-use crate::serf::why::facts::{INCIDENT_WINDOW, is_gone, is_silent};
-use crate::serf::why::words::{list, short};
 use crate::util::printable::line;
+use crate::why::NodeReport;
+use crate::why::causes::{Verdict, judge};
+use crate::why::facts::{INCIDENT_WINDOW, is_gone, is_silent};
+use crate::why::messages::{list, short};
 
 /// Maximum number of names listed for a group of members that failed together.
 const GROUP_NAMES_MAX: usize = 64;
@@ -29,8 +29,12 @@ pub(super) fn limit(accounts: &mut Vec<NodeReport>, members: &[Member]) {
     accounts.retain(|account| names.contains(&*account.from));
     for remark in accounts.iter_mut().flat_map(|it| &mut it.remarks) {
         match &mut remark.note {
-            Note::Probed(probe) => probe.relays.retain(|relay| names.contains(&**relay)),
-            Note::Suspected(by, _) | Note::Failed(Some(by)) if !names.contains(&**by) => {
+            Observation::DegradedProbe(probe) => {
+                probe.relays.retain(|relay| names.contains(&**relay))
+            }
+            Observation::Suspected(by, _) | Observation::Failed(Some(by))
+                if !names.contains(&**by) =>
+            {
                 *by = "a former member".into();
             }
             _ => {}
@@ -91,7 +95,7 @@ impl Report {
             not_reported_by: mute.map(|member| member.name.to_string()).collect(),
             reported_by,
             is_gone: is_gone(name, accounts),
-            gone_since: latest(accounts, |note| matches!(note, Note::Failed(_))),
+            gone_since: latest(accounts, |note| matches!(note, Observation::Failed(_))),
             judged: verdict,
         }
     }
@@ -144,7 +148,7 @@ fn span(millis: u32) -> String {
 }
 
 /// Returns the age of the most recent matching note, in milliseconds.
-fn latest(accounts: &[NodeReport], is_it: fn(&Note) -> bool) -> Option<u32> {
+fn latest(accounts: &[NodeReport], is_it: fn(&Observation) -> bool) -> Option<u32> {
     let remarks = accounts.iter().flat_map(|account| &account.remarks);
     let remarks = remarks.filter(|remark| is_it(&remark.note));
     remarks.map(|remark| remark.last).min()
@@ -160,9 +164,11 @@ fn state(name: &str, accounts: &[NodeReport], verdict: &Verdict, now: &ZonedDate
             "The local node, {node}, has been unable to reach any member since {since}."
         );
     }
-    let failed = latest(accounts, |note| matches!(note, Note::Failed(_)));
-    let left = latest(accounts, |note| matches!(note, Note::Left | Note::Removed));
-    let returned = latest(accounts, |note| matches!(note, Note::Returned));
+    let failed = latest(accounts, |note| matches!(note, Observation::Failed(_)));
+    let left = latest(accounts, |note| {
+        matches!(note, Observation::Left | Observation::Removed)
+    });
+    let returned = latest(accounts, |note| matches!(note, Observation::Recovered));
     let (what, gone) = match (left, failed) {
         (Some(left), failed) if failed.is_none_or(|failed| left <= failed) => {
             let is_removed = matches!(verdict, Verdict::Removed(_));
@@ -192,7 +198,7 @@ fn state(name: &str, accounts: &[NodeReport], verdict: &Verdict, now: &ZonedDate
             let (gone, returned) = (time(now, gone), time(now, returned));
             format!("{name} {what} at {gone} and returned at {returned}.")
         }
-        _ => match latest(accounts, Note::is_trouble).filter(|age| *age > INCIDENT_WINDOW) {
+        _ => match latest(accounts, Observation::is_trouble).filter(|age| *age > INCIDENT_WINDOW) {
             Some(age) => format!(
                 "{name} is alive. The most recent problem was at {} ({} ago).",
                 time(now, age),
@@ -255,13 +261,13 @@ mod tests {
     use std::net::{IpAddr, Ipv4Addr};
 
     use super::*;
-    use crate::gossip::diagnostics::journal::{AckPath, DegradedProbe, Tcp};
-    use crate::serf::why::Observation;
+    use crate::gossip::diagnostics::journal::{AckPath, DegradedProbe, TcpOutcome};
+    use crate::why::Record;
 
-    fn ago(seconds: u32, note: Note) -> Observation {
+    fn ago(seconds: u32, note: Observation) -> Record {
         let (first, last) = (seconds * 1000, seconds * 1000);
         let count = 1;
-        Observation {
+        Record {
             first,
             last,
             count,
@@ -273,7 +279,7 @@ mod tests {
     fn account(from: &str, relays: &[&str]) -> NodeReport {
         let probe = DegradedProbe {
             answer: AckPath::None,
-            tcp: Tcp::NoConnection,
+            tcp: TcpOutcome::ConnectFailed,
             relays: relays.iter().copied().map(Into::into).collect(),
             packet_bytes: 80,
         };
@@ -282,9 +288,12 @@ mod tests {
             status: MemberStatus::Failed,
             others: 2,
             remarks: vec![
-                ago(5, Note::Failed(Some("n1".into()))),
-                ago(9, Note::Suspected("n1".into(), Tcp::NoConnection)),
-                ago(9, Note::Probed(Box::new(probe))),
+                ago(5, Observation::Failed(Some("n1".into()))),
+                ago(
+                    9,
+                    Observation::Suspected("n1".into(), TcpOutcome::ConnectFailed),
+                ),
+                ago(9, Observation::DegradedProbe(Box::new(probe))),
             ],
             ..NodeReport::default()
         }
@@ -320,9 +329,10 @@ No report from n2. Serf agents do not record failure causes, and responses can b
     fn names_forge_no_lines() {
         let evil = "x\n  05:46:14  n2 confessed\x1b[2J";
         let mut account = account(evil, &[evil]);
-        account
-            .remarks
-            .push(ago(3, Note::Suspected(evil.into(), Tcp::Untried)));
+        account.remarks.push(ago(
+            3,
+            Observation::Suspected(evil.into(), TcpOutcome::NotAttempted),
+        ));
         let report = report(&[account]);
         assert!(!report.contains('\x1b'), "{report:?}");
         let forged = report
@@ -340,7 +350,7 @@ No report from n2. Serf agents do not record failure causes, and responses can b
             let name = long(number);
             liar.remarks.push(ago(
                 number,
-                Note::Suspected(name.as_str().into(), Tcp::Untried),
+                Observation::Suspected(name.as_str().into(), TcpOutcome::NotAttempted),
             ));
             let relays = [long(number), long(number + 1)];
             let relays = relays.each_ref().map(String::as_str);

@@ -16,7 +16,7 @@ use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::NodeState;
 use crate::gossip::codec::stream::{PushPull, encode_extended_push_pull};
 use crate::gossip::context::Context;
-use crate::gossip::diagnostics::refusals::Reason;
+use crate::gossip::diagnostics::rejections::Reason;
 use crate::gossip::event::GossipEvent;
 use crate::gossip::membership::state::Members;
 use crate::gossip::membership::table::Node;

@@ -1,7 +1,7 @@
 //! A bounded history of failure detection, which `serfling why` collects from all members.
 //!
 //! The journal records degraded probes, suspicions, failures, returns and address changes of members, as well as this node's own
-//! stalls and periods of isolation. Components add a [`Note`] for each observation. The [`Journal`] stores the notes per member
+//! stalls and periods of isolation. Components add a [`Observation`] for each observation. The [`Journal`] stores the notes per member
 //! in chronological order, and has no protocol logic and no clock.
 //!
 //! Invariants:
@@ -32,44 +32,44 @@ pub const TOGETHER: Duration = Duration::from_secs(30);
 
 /// The outcome of an attempt to reach a node over TCP.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Tcp {
+pub enum TcpOutcome {
     /// No attempt was made, or the attempt is still in progress.
     #[default]
     #[serde(rename = "n")]
-    Untried,
+    NotAttempted,
     /// The node responded.
     #[serde(rename = "a")]
-    Answered,
+    Acked,
     /// The host refused the connection, so no process is listening.
     #[serde(rename = "r")]
     Refused,
     /// The connection could not be established.
     #[serde(rename = "c")]
-    NoConnection,
+    ConnectFailed,
     /// The host accepted the connection but sent no data.
     #[serde(rename = "m")]
-    Mute,
+    NoResponse,
     /// The peer closed the connection without responding.
     #[serde(rename = "e")]
     Closed,
     /// The response uses a different encryption key or label.
     #[serde(rename = "k")]
-    OtherKey,
+    KeyMismatch,
     /// The node responded with an error.
     #[serde(rename = "x")]
-    Refuses,
+    Rejected,
 }
 
-impl Tcp {
+impl TcpOutcome {
     /// The codes in extension records.
     const CODES: [(Self, u8); 7] = [
-        (Self::Answered, b'a'),
+        (Self::Acked, b'a'),
         (Self::Refused, b'r'),
-        (Self::NoConnection, b'c'),
-        (Self::Mute, b'm'),
+        (Self::ConnectFailed, b'c'),
+        (Self::NoResponse, b'm'),
         (Self::Closed, b'e'),
-        (Self::OtherKey, b'k'),
-        (Self::Refuses, b'x'),
+        (Self::KeyMismatch, b'k'),
+        (Self::Rejected, b'x'),
     ];
 
     /// The code in extension records; `None` without an attempt.
@@ -78,10 +78,10 @@ impl Tcp {
         codes.find_map(|(outcome, code)| (outcome == self).then_some(code))
     }
 
-    /// The outcome with this code; [`Untried`](Self::Untried) if the code is unknown.
+    /// The outcome with this code; [`NotAttempted`](Self::NotAttempted) if the code is unknown.
     pub(crate) fn from_code(code: u8) -> Self {
         let found = Self::CODES.into_iter().find(|(_, known)| *known == code);
-        found.map_or(Self::Untried, |(outcome, _)| outcome)
+        found.map_or(Self::NotAttempted, |(outcome, _)| outcome)
     }
 }
 
@@ -108,7 +108,7 @@ pub struct DegradedProbe {
     /// How the probe was eventually acked.
     pub answer: AckPath,
     /// The outcome of the TCP ping.
-    pub tcp: Tcp,
+    pub tcp: TcpOutcome,
     /// The members that were asked for an indirect probe.
     pub relays: Vec<Box<str>>,
     /// Size of the packet that carried the ping, in bytes; 0 if sending failed.
@@ -124,19 +124,19 @@ impl DegradedProbe {
 
 /// An observation about a member or about the local node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Note {
+pub enum Observation {
     /// A probe of the member needed the fallback.
     #[serde(rename = "p")]
-    Probed(Box<DegradedProbe>),
+    DegradedProbe(Box<DegradedProbe>),
     /// A probe was acked directly again. Holds the size of the ping's packet in bytes.
     #[serde(rename = "d")]
-    Direct(u32),
+    DirectAck(u32),
     /// A push/pull with the member failed.
     #[serde(rename = "x")]
-    Stream(Tcp),
+    PushPullFailed(TcpOutcome),
     /// The named node suspects the member. Also holds the outcome of that node's TCP ping.
     #[serde(rename = "s")]
-    Suspected(Box<str>, Tcp),
+    Suspected(Box<str>, TcpOutcome),
     /// The member refuted a suspicion.
     #[serde(rename = "f")]
     Refuted,
@@ -151,40 +151,44 @@ pub enum Note {
     Removed,
     /// The member was removed by a command on this node.
     #[serde(rename = "C")]
-    RemovedHere,
+    RemovedLocally,
     /// The member returned.
     #[serde(rename = "B")]
-    Returned,
+    Recovered,
     /// A join intent arrived after the node had been a member for this many milliseconds: the node rejoined, or the message was
     /// delayed.
     #[serde(rename = "J")]
-    Joined(u32),
+    JoinIntent(u32),
     /// The member moved from the first address to the second.
     #[serde(rename = "M")]
-    Moved(Box<(SocketAddr, SocketAddr)>),
+    AddressChanged(Box<(SocketAddr, SocketAddr)>),
     /// Nodes at both addresses claim the member's name.
     #[serde(rename = "N")]
-    Claimed(Box<(SocketAddr, SocketAddr)>),
+    NameConflict(Box<(SocketAddr, SocketAddr)>),
     /// The member does not ack, but pings this node from this address.
     #[serde(rename = "h")]
-    Heard(IpAddr),
+    PingFrom(IpAddr),
     /// Pings for the member arrive at this node, which has taken over the address.
     #[serde(rename = "w")]
-    Mistaken,
+    MisdirectedPing,
     /// This node stalled for this many milliseconds.
     #[serde(rename = "l")]
-    Late(u32),
+    Stalled(u32),
     /// Neither the probe target nor any relay responded to this node. Holds whether pings arrived in the meantime.
     #[serde(rename = "q")]
-    Unanswered(bool),
+    Isolated(bool),
 }
 
-impl Note {
+impl Observation {
     /// Whether the note is a membership change. Earlier notes belong to a different incident.
     pub const fn is_change(&self) -> bool {
         matches!(
             self,
-            Self::Failed(_) | Self::Left | Self::Removed | Self::Returned | Self::Moved(_)
+            Self::Failed(_)
+                | Self::Left
+                | Self::Removed
+                | Self::Recovered
+                | Self::AddressChanged(_)
         )
     }
 
@@ -195,34 +199,34 @@ impl Note {
 
     /// Whether the note records a degraded probe or a failure.
     const fn is_degraded(&self) -> bool {
-        matches!(self, Self::Probed(_) | Self::Failed(_))
+        matches!(self, Self::DegradedProbe(_) | Self::Failed(_))
     }
 
     /// Whether the note records a problem rather than a recovery.
     pub const fn is_trouble(&self) -> bool {
         !matches!(
             self,
-            Self::Direct(_) | Self::Returned | Self::Joined(_) | Self::Refuted
+            Self::DirectAck(_) | Self::Recovered | Self::JoinIntent(_) | Self::Refuted
         )
     }
 
     /// Merges a newer note into this note if they are equivalent. Returns whether the notes were merged.
     fn absorb(&mut self, newer: &Self) -> bool {
         match (self, newer) {
-            (Self::Probed(probe), Self::Probed(newer))
+            (Self::DegradedProbe(probe), Self::DegradedProbe(newer))
                 if (probe.answer, probe.tcp) == (newer.answer, newer.tcp)
                     && probe.is_large() == newer.is_large() =>
             {
                 probe.clone_from(newer);
                 true
             }
-            (Self::Direct(most), Self::Direct(newer))
-            | (Self::Late(most), Self::Late(newer))
-            | (Self::Joined(most), Self::Joined(newer)) => {
+            (Self::DirectAck(most), Self::DirectAck(newer))
+            | (Self::Stalled(most), Self::Stalled(newer))
+            | (Self::JoinIntent(most), Self::JoinIntent(newer)) => {
                 *most = (*most).max(*newer);
                 true
             }
-            (Self::Unanswered(heard), Self::Unanswered(newer)) => {
+            (Self::Isolated(heard), Self::Isolated(newer)) => {
                 *heard |= newer;
                 true
             }
@@ -233,13 +237,15 @@ impl Note {
     /// Heap usage in bytes.
     fn held(&self) -> usize {
         match self {
-            Self::Probed(probe) => {
+            Self::DegradedProbe(probe) => {
                 let names = probe.relays.iter();
                 let names = names.map(|name| size_of::<Box<str>>() + name.len());
                 size_of::<DegradedProbe>() + names.sum::<usize>()
             }
             Self::Suspected(name, _) | Self::Failed(Some(name)) => name.len(),
-            Self::Moved(_) | Self::Claimed(_) => size_of::<(SocketAddr, SocketAddr)>(),
+            Self::AddressChanged(_) | Self::NameConflict(_) => {
+                size_of::<(SocketAddr, SocketAddr)>()
+            }
             _ => 0,
         }
     }
@@ -257,7 +263,7 @@ pub struct Entry {
     /// Number of occurrences.
     pub count: u32,
     /// The observation.
-    pub note: Note,
+    pub note: Observation,
 }
 
 impl Entry {
@@ -282,7 +288,13 @@ pub struct Journal {
 impl Journal {
     /// Adds a note. If the journal is full, a note about a verified member evicts the oldest notes, and any other note is
     /// dropped.
-    pub(crate) fn add(&mut self, now: Instant, about: &NodeName, is_verified: bool, note: Note) {
+    pub(crate) fn add(
+        &mut self,
+        now: Instant,
+        about: &NodeName,
+        is_verified: bool,
+        note: Observation,
+    ) {
         let hard_before = self.latest_degraded(about);
         let is_gone = self.is_gone(about);
         let known = self.entries.get_mut(about).into_iter().flatten().rev();
@@ -401,10 +413,10 @@ impl Journal {
 mod tests {
     use super::*;
 
-    fn probed(answer: AckPath, packet_bytes: u32) -> Note {
-        Note::Probed(Box::new(DegradedProbe {
+    fn probed(answer: AckPath, packet_bytes: u32) -> Observation {
+        Observation::DegradedProbe(Box::new(DegradedProbe {
             answer,
-            tcp: Tcp::Refused,
+            tcp: TcpOutcome::Refused,
             relays: vec!["n4".into()],
             packet_bytes,
         }))
@@ -421,22 +433,27 @@ mod tests {
         for bytes in [90, 1200, 80] {
             now += Duration::from_secs(1);
             journal.add(now, &n3, true, probed(AckPath::Relayed, bytes));
-            journal.add(now, &n3, true, Note::Direct(bytes));
+            journal.add(now, &n3, true, Observation::DirectAck(bytes));
             journal.add(now, &n2, true, probed(AckPath::None, bytes));
         }
         // Losses of large and small packets are recorded separately.
         assert_eq!(counts(&journal, "n3"), [2, 3, 1]);
         let notes: Vec<_> = journal.about("n3").map(|entry| &entry.note).collect();
         let [small, large] = [80, 1200].map(|bytes| probed(AckPath::Relayed, bytes));
-        assert_eq!(notes, [&small, &Note::Direct(1200), &large]);
+        assert_eq!(notes, [&small, &Observation::DirectAck(1200), &large]);
         assert_eq!(journal.others_degraded("n3", now), 1);
         for far in [now + 2 * TOGETHER, now.checked_sub(2 * TOGETHER).unwrap()] {
             assert_eq!(journal.others_degraded("n3", far), 0);
         }
         // After a membership change or the coalescing window, a duplicate gets a new entry.
-        journal.add(now, &n3, true, Note::Returned);
-        journal.add(now, &n3, true, Note::Direct(1));
-        journal.add(now + 2 * REPEATED_WITHIN, &n3, true, Note::Direct(1));
+        journal.add(now, &n3, true, Observation::Recovered);
+        journal.add(now, &n3, true, Observation::DirectAck(1));
+        journal.add(
+            now + 2 * REPEATED_WITHIN,
+            &n3,
+            true,
+            Observation::DirectAck(1),
+        );
         assert_eq!(counts(&journal, "n3"), [2, 3, 1, 1, 1, 1]);
         let held = journal.entries.values().flatten().map(Entry::held);
         assert_eq!(journal.held(), held.sum::<usize>());
@@ -447,15 +464,25 @@ mod tests {
         let (mut journal, mut now) = (Journal::default(), Instant::now());
         let n3: NodeName = "n3".into();
         journal.add(now, &n3, true, probed(AckPath::None, 80));
-        journal.add(now, &n3, true, Note::Failed(None));
+        journal.add(now, &n3, true, Observation::Failed(None));
         for _ in 0..1000 {
             now += 2 * REPEATED_WITHIN;
-            journal.add(now, &n3, true, Note::Stream(Tcp::NoConnection));
+            journal.add(
+                now,
+                &n3,
+                true,
+                Observation::PushPullFailed(TcpOutcome::ConnectFailed),
+            );
         }
         assert_eq!(counts(&journal, "n3"), [1, 1, 1000]);
-        journal.add(now, &n3, true, Note::Returned);
-        journal.add(now, &n3, true, Note::Direct(1));
-        journal.add(now + 2 * REPEATED_WITHIN, &n3, true, Note::Direct(1));
+        journal.add(now, &n3, true, Observation::Recovered);
+        journal.add(now, &n3, true, Observation::DirectAck(1));
+        journal.add(
+            now + 2 * REPEATED_WITHIN,
+            &n3,
+            true,
+            Observation::DirectAck(1),
+        );
         assert_eq!(counts(&journal, "n3"), [1, 1, 1000, 1, 1, 1]);
     }
 
@@ -463,20 +490,20 @@ mod tests {
     fn flapping_and_spoofed_members_evict_no_other_notes() {
         let (mut journal, now) = (Journal::default(), Instant::now());
         let quiet: NodeName = "quiet".into();
-        journal.add(now, &quiet, true, Note::Left);
+        journal.add(now, &quiet, true, Observation::Left);
         for _ in 0..10_000 {
-            journal.add(now, &"flaps".into(), true, Note::Returned);
+            journal.add(now, &"flaps".into(), true, Observation::Recovered);
         }
         assert_eq!(counts(&journal, "flaps").len(), NOTES_PER_MEMBER);
         for number in 0..10_000 {
             let invented = format!("x{number}").into();
-            journal.add(now, &invented, false, Note::Failed(None));
+            journal.add(now, &invented, false, Observation::Failed(None));
         }
         assert_eq!(counts(&journal, "quiet"), [1]);
         assert!(journal.held() <= BYTES_MAX && journal.held() > BYTES_MAX / 2);
         for number in 0..10_000 {
             let real = format!("r{number}").into();
-            journal.add(now, &real, true, Note::Failed(None));
+            journal.add(now, &real, true, Observation::Failed(None));
         }
         assert_eq!(counts(&journal, "quiet"), [0; 0]);
         assert!(journal.held() <= BYTES_MAX);

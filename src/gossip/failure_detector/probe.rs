@@ -17,7 +17,7 @@ use crate::gossip::anti_entropy::digest::Digest;
 use crate::gossip::challenge::{Challenge, Goal, Schedule};
 use crate::gossip::codec::message::{Ack, Message, NodeState, Ping};
 use crate::gossip::context::Context;
-use crate::gossip::diagnostics::journal::{AckPath, DegradedProbe, Note, Tcp};
+use crate::gossip::diagnostics::journal::{AckPath, DegradedProbe, Observation, TcpOutcome};
 use crate::gossip::event::GossipEvent;
 use crate::gossip::failure_detector::paths::{Packets, Paths};
 use crate::gossip::membership::state::Members;
@@ -58,7 +58,7 @@ struct Fallback {
     relays: Vec<Box<str>>,
     /// The stream of the TCP ping.
     stream: Option<StreamId>,
-    tcp: Tcp,
+    tcp: TcpOutcome,
 }
 
 impl Probe {
@@ -71,7 +71,11 @@ impl Probe {
                 relays: fallback.relays.clone(),
                 packet_bytes: self.packet_bytes,
             };
-            cx.note(members, &self.name, Note::Probed(Box::new(probe)));
+            cx.record(
+                members,
+                &self.name,
+                Observation::DegradedProbe(Box::new(probe)),
+            );
         }
     }
 
@@ -322,7 +326,7 @@ impl Probes {
     }
 
     /// Records the progress of the TCP ping. The probe continues even after a TCP ack, because a UDP ack is a better result.
-    pub(crate) fn handle_tcp(&mut self, cx: &Context, nonce: u32, tcp: Tcp) {
+    pub(crate) fn handle_tcp(&mut self, cx: &Context, nonce: u32, tcp: TcpOutcome) {
         if reached_host(tcp) {
             self.handle_contact(cx);
         }
@@ -370,7 +374,7 @@ impl Probes {
             nacks_expected,
             nacks: 0,
             relays: relays.collect(),
-            tcp: stream.map_or(Tcp::Untried, |_| Tcp::NoConnection),
+            tcp: stream.map_or(TcpOutcome::NotAttempted, |_| TcpOutcome::ConnectFailed),
             stream,
         });
     }
@@ -381,8 +385,11 @@ impl Probes {
             return;
         };
         let name = &probe.name;
-        let tcp = probe.fallback.as_ref().map_or(Tcp::Untried, |it| it.tcp);
-        if tcp == Tcp::Answered {
+        let tcp = probe
+            .fallback
+            .as_ref()
+            .map_or(TcpOutcome::NotAttempted, |it| it.tcp);
+        if tcp == TcpOutcome::Acked {
             cx.counters.probes_tcp += 1;
             probe.note(cx, members, AckPath::Tcp);
             warn!(
@@ -399,7 +406,7 @@ impl Probes {
         };
         if probe.fallback.as_ref().is_none_or(|it| it.nacks == 0) && !reached_host(tcp) {
             if let Some((_, is_pinged)) = self.isolation(cx.now, cx.timing.probe_timeout) {
-                cx.note(members, &members.name, Note::Unanswered(is_pinged));
+                cx.record(members, &members.name, Observation::Isolated(is_pinged));
             }
             self.silence.get_or_insert(Silence {
                 since: probe.sent,
@@ -423,8 +430,8 @@ impl Probes {
 }
 
 /// Whether the target's host responded to the TCP ping in any way, even with a reset.
-const fn reached_host(tcp: Tcp) -> bool {
-    !matches!(tcp, Tcp::Untried | Tcp::NoConnection)
+const fn reached_host(tcp: TcpOutcome) -> bool {
+    !matches!(tcp, TcpOutcome::NotAttempted | TcpOutcome::ConnectFailed)
 }
 
 fn sends_nacks(node: &Node) -> bool {

@@ -12,7 +12,7 @@ use crate::gossip::action::Exchange;
 use crate::gossip::anti_entropy::merge::{Listed, Merge, Step, Stop};
 use crate::gossip::codec::message::{Claim, Message, NodeState};
 use crate::gossip::codec::stream::PushPull;
-use crate::gossip::diagnostics::journal::{Note, Tcp};
+use crate::gossip::diagnostics::journal::{Observation, TcpOutcome};
 use crate::gossip::dissemination::{BroadcastOptions, BroadcastToken, Queue};
 use crate::gossip::membership::state::{Change, Trust};
 use crate::gossip::membership::table::{LOCAL, Node, NodeId};
@@ -88,7 +88,8 @@ impl Gossip {
             } => {
                 self.cx.counters.alive += 1;
                 if self.suspicions.end(&mut self.cx, id) {
-                    self.cx.note(&self.members, &claim.node, Note::Refuted);
+                    self.cx
+                        .record(&self.members, &claim.node, Observation::Refuted);
                 }
                 if returned && let Some(node) = self.members.nodes.get_mut(id) {
                     node.since = self.dissemination.next_number();
@@ -152,8 +153,8 @@ impl Gossip {
         if state == NodeState::Dead {
             return;
         }
-        let both = Note::Claimed(Box::new((existing, other)));
-        self.cx.note(&self.members, name, both);
+        let both = Observation::NameConflict(Box::new((existing, other)));
+        self.cx.record(&self.members, name, both);
         log::error!(
             "memberlist: Conflicting address for {name}. Mine: {existing} Theirs: {other} Old state: {state:?}"
         );
@@ -172,15 +173,15 @@ impl Gossip {
     }
 
     fn note_suspected(&mut self, claim: &Claim<'_>) {
-        let by = Note::Suspected((&*claim.from).into(), claim.tcp);
-        self.cx.note(&self.members, &claim.node, by);
+        let by = Observation::Suspected((&*claim.from).into(), claim.tcp);
+        self.cx.record(&self.members, &claim.node, by);
     }
 
     fn note_moved(&mut self, name: &str, id: NodeId, from: SocketAddr) {
         let to = self.members.get(id).map(|node| node.info.socket_addr());
         let to = to.unwrap_or(from);
-        let moved = Note::Moved(Box::new((from, to)));
-        self.cx.note(&self.members, name, moved);
+        let moved = Observation::AddressChanged(Box::new((from, to)));
+        self.cx.record(&self.members, name, moved);
         info!("memberlist: Updating address for left or failed node {name} from {from} to {to}");
         self.paths.forget(from);
     }
@@ -254,7 +255,7 @@ impl Gossip {
     }
 
     /// Suspects another node.
-    pub(crate) fn suspect(&mut self, name: &str, incarnation: u32, tcp: Tcp) {
+    pub(crate) fn suspect(&mut self, name: &str, incarnation: u32, tcp: TcpOutcome) {
         let me = self.members.name.clone();
         let suspect = Claim {
             tcp,

@@ -19,7 +19,7 @@ use crate::gossip::action::{Action, Exchange, Purpose};
 use crate::gossip::challenge::{Challenge, Goal, PendingClaim, Schedule};
 use crate::gossip::codec::message::{Claim, Message, NodeState};
 use crate::gossip::context::Context;
-use crate::gossip::diagnostics::journal::Tcp;
+use crate::gossip::diagnostics::journal::TcpOutcome;
 use crate::gossip::event::GossipEvent;
 use crate::gossip::membership::state::Members;
 use crate::gossip::membership::table::{Node, NodeId};
@@ -193,7 +193,7 @@ impl Validator {
                     cx.act(Action::Suspect {
                         name,
                         incarnation: node.incarnation,
-                        tcp: Tcp::Untried,
+                        tcp: TcpOutcome::NotAttempted,
                         sweep: 1,
                     });
                 }

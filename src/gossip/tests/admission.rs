@@ -178,7 +178,7 @@ fn traffic_outside_allowed_networks_is_blocked() {
     assert_eq!(commands.last(), Some(&NetworkCommand::Close { stream }));
     let mut refused = Vec::new();
     let note = |what: Option<(_, _, &'static str)>, count| refused.push((what.unwrap().2, count));
-    scene.gossip.refusals().visit(note);
+    scene.gossip.rejections().visit(note);
     assert_eq!(refused, [("not_allowed", 1), ("not_allowed", 1)]);
 
     let addresses = ["10.0.0.128".into()];

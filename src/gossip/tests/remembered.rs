@@ -2,16 +2,16 @@
 
 use super::probes::next_probe;
 use super::*;
-use crate::gossip::diagnostics::journal::{AckPath, Note, Tcp};
+use crate::gossip::diagnostics::journal::{AckPath, Observation, TcpOutcome};
 
 /// The recorded UDP and TCP outcomes of the probes of a node.
-fn remembered(scene: &Scene, at: SocketAddr) -> Vec<(AckPath, Tcp)> {
+fn remembered(scene: &Scene, at: SocketAddr) -> Vec<(AckPath, TcpOutcome)> {
     let node = scene.nodes().iter();
     let mut node = node.filter(|node| node.info.socket_addr() == at);
     let name = node.next().unwrap().info.name.clone();
     let entries = scene.gossip.journal().about(&name);
     let probes = entries.filter_map(|entry| match &entry.note {
-        Note::Probed(probe) => Some((probe.answer, probe.tcp)),
+        Observation::DegradedProbe(probe) => Some((probe.answer, probe.tcp)),
         _ => None,
     });
     probes.collect()
@@ -26,20 +26,20 @@ fn sealed(scene: &Scene, message: &[u8]) -> Vec<u8> {
 fn journal_records_tcp_outcome_of_probe() {
     type Act = fn(&mut Scene, StreamId);
     let connect: Act = |scene, stream| scene.tell(NetworkEvent::Connected { stream });
-    let cases: [(Act, Tcp); 6] = [
-        (|_, _| {}, Tcp::NoConnection),
+    let cases: [(Act, TcpOutcome); 6] = [
+        (|_, _| {}, TcpOutcome::ConnectFailed),
         (
             |scene, stream| scene.tell(NetworkEvent::Refused { stream }),
-            Tcp::Refused,
+            TcpOutcome::Refused,
         ),
-        (connect, Tcp::Mute),
+        (connect, TcpOutcome::NoResponse),
         (
             |scene, stream| {
                 scene.tell(NetworkEvent::Connected { stream });
                 let error = None;
                 scene.tell(NetworkEvent::Ended { stream, error });
             },
-            Tcp::Closed,
+            TcpOutcome::Closed,
         ),
         (
             |scene, stream| {
@@ -48,7 +48,7 @@ fn journal_records_tcp_outcome_of_probe() {
                 let bytes = &[bytes, &[0; 64]].concat();
                 scene.tell(NetworkEvent::Received { stream, bytes });
             },
-            Tcp::OtherKey,
+            TcpOutcome::KeyMismatch,
         ),
         (
             |scene, stream| {
@@ -59,7 +59,7 @@ fn journal_records_tcp_outcome_of_probe() {
                 let bytes = &sealed(scene, &message);
                 scene.tell(NetworkEvent::Received { stream, bytes });
             },
-            Tcp::Refuses,
+            TcpOutcome::Rejected,
         ),
     ];
     for (act, tcp) in cases {

@@ -5,7 +5,7 @@ use super::*;
 use crate::gossip::anti_entropy::digest::Digest;
 use crate::gossip::codec::extension::{Extensions, test_vector};
 use crate::gossip::codec::stream::StreamEnd;
-use crate::gossip::diagnostics::journal::Tcp;
+use crate::gossip::diagnostics::journal::TcpOutcome;
 
 #[test]
 fn ping_is_answered_with_the_documented_digest() {
@@ -36,7 +36,7 @@ fn unknown_records_and_trailing_bytes_are_skipped() {
 #[test]
 fn suspicion_carries_the_tcp_outcome() {
     let message = Message::Claim(Claim {
-        tcp: Tcp::Refused,
+        tcp: TcpOutcome::Refused,
         ..Claim::suspect("n2", 1, "me")
     });
     let bytes = test_vector("suspect");

@@ -8,7 +8,7 @@ use std::time::Instant;
 use crate::gossip::Gossip;
 use crate::gossip::action::Purpose;
 use crate::gossip::codec::stream::encode_request;
-use crate::gossip::diagnostics::refusals::Reason;
+use crate::gossip::diagnostics::rejections::Reason;
 use crate::gossip::event::{GossipEvent, RequestEvent};
 use crate::model::StreamId;
 

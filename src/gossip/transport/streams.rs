@@ -24,8 +24,8 @@ use crate::gossip::codec::message::{ErrorMessage, PushPullHeader};
 use crate::gossip::codec::stream::{COMPRESSED_PER_CALL, StreamEnd, StreamMessage, StreamReader};
 use crate::gossip::config::Admission;
 use crate::gossip::context::Context;
-use crate::gossip::diagnostics::journal::Tcp;
-use crate::gossip::diagnostics::refusals::{Reason, STREAM};
+use crate::gossip::diagnostics::journal::TcpOutcome;
+use crate::gossip::diagnostics::rejections::{Reason, STREAM};
 use crate::gossip::event::{GossipEvent, RequestEvent};
 use crate::gossip::timing::Timer;
 use crate::model::{NO_HTTP, NetworkCommand, StreamId, is_http, no_rpc};
@@ -57,7 +57,7 @@ struct Stream {
     opened: Instant,
     connected: bool,
     /// The outcome of the connection attempt, if it cannot be inferred from how the stream ended.
-    outcome: Option<Tcp>,
+    outcome: Option<TcpOutcome>,
     timer: TimerKey,
     progress: Progress,
     /// Whether the message for this stream is still being compressed. Closing the stream waits for it.
@@ -72,15 +72,15 @@ struct Stream {
 
 impl Stream {
     /// Classifies a failed connection attempt.
-    fn outcome(&self, cx: &Context, reason: Reason) -> Tcp {
+    fn outcome(&self, cx: &Context, reason: Reason) -> TcpOutcome {
         // A peer that closes this late has timed out waiting for the request, rather than rejected it.
         let is_late = cx.now >= self.opened + cx.timing.stream_timeout / 2;
         match (self.outcome, reason) {
             (Some(outcome), _) => outcome,
-            _ if !self.connected => Tcp::NoConnection,
-            (None, Reason::Decrypt | Reason::Label) => Tcp::OtherKey,
-            _ if !self.silent || self.ended.is_some() && !is_late => Tcp::Closed,
-            _ => Tcp::Mute,
+            _ if !self.connected => TcpOutcome::ConnectFailed,
+            (None, Reason::Decrypt | Reason::Label) => TcpOutcome::KeyMismatch,
+            _ if !self.silent || self.ended.is_some() && !is_late => TcpOutcome::Closed,
+            _ => TcpOutcome::NoResponse,
         }
     }
 }
@@ -201,7 +201,7 @@ impl Streams {
                 waiting.min_by_key(|(_, stream)| (!stream.silent, stream.progress.opened()));
             let silent = silent.map(|(id, _)| *id);
             cx.counters.streams_refused += 1;
-            cx.refusals.add(from, STREAM, Reason::TooMany);
+            cx.rejections.add(from, STREAM, Reason::TooMany);
             let Some(silent) = silent else {
                 return cx.command(NetworkCommand::Reset { stream: id });
             };
@@ -354,7 +354,7 @@ impl Streams {
                 self.write(cx, id, &ping);
             }
             Purpose::Ping { sequence, ping } => {
-                cx.act(Action::NoteTcp(*sequence, Tcp::Mute));
+                cx.act(Action::NoteTcp(*sequence, TcpOutcome::NoResponse));
                 let ping = std::mem::take(ping);
                 self.write(cx, id, &ping);
             }
@@ -469,7 +469,7 @@ impl Streams {
                 ),
                 StreamMessage::Error(error),
             ) => {
-                stream.outcome = Some(Tcp::Refuses);
+                stream.outcome = Some(TcpOutcome::Rejected);
                 let error = format!("remote error: {error}");
                 return self.fail(cx, id, Reason::Unfinished, &error);
             }
@@ -509,7 +509,7 @@ impl Streams {
     /// Handles a refused connection.
     pub(crate) fn handle_refused(&mut self, cx: &mut Context, id: StreamId) {
         if let Some(stream) = self.streams.get_mut(&id) {
-            stream.outcome = Some(Tcp::Refused);
+            stream.outcome = Some(TcpOutcome::Refused);
             self.handle_ended(cx, id, Some("connection refused".to_owned()));
         }
     }
@@ -632,6 +632,6 @@ fn count_failed(cx: &mut Context, id: StreamId, from: SocketAddr, reason: Reason
     }
     // An unreachable node has not sent anything invalid.
     if id.is_accepted() || reason != Reason::Unfinished {
-        cx.refusals.add(from, STREAM, reason);
+        cx.rejections.add(from, STREAM, reason);
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::gossip::codec::extension::test_vector;
 use crate::serf::message::{JoinMessage, NodeKeyResponse};
-use crate::serf::why::question;
+use crate::why::question;
 
 #[test]
 fn join_intent_matches_its_vector() {

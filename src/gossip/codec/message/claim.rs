@@ -12,7 +12,7 @@ use super::{
     read_addr, write_addr, wrong_length,
 };
 use crate::gossip::codec::extension::{Extensions, RecordType};
-use crate::gossip::diagnostics::journal::Tcp;
+use crate::gossip::diagnostics::journal::TcpOutcome;
 use crate::model::VersionRange;
 use crate::util::lossless;
 use crate::util::msgpack::RawWriter;
@@ -76,7 +76,7 @@ pub struct Claim<'a> {
     /// The outcome of the TCP ping, so that every member can diagnose the failure. Sent as an extension record in suspect
     /// messages only.
     #[serde(rename = "X", deserialize_with = "tcp")]
-    pub tcp: Tcp,
+    pub tcp: TcpOutcome,
 }
 
 impl<'a> Claim<'a> {
@@ -262,10 +262,12 @@ impl Versions {
 }
 
 /// Decodes the TCP outcome among the extension records. A code from a later version reads as no outcome.
-fn tcp<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Tcp, D::Error> {
+fn tcp<'de, D: Deserializer<'de>>(deserializer: D) -> Result<TcpOutcome, D::Error> {
     let value = Extensions::deserialize(deserializer)?.get(RecordType::TcpOutcome);
     let code = value.and_then(<[u8]>::first);
-    Ok(code.map_or(Tcp::Untried, |code| Tcp::from_code(*code)))
+    Ok(code.map_or(TcpOutcome::NotAttempted, |code| {
+        TcpOutcome::from_code(*code)
+    }))
 }
 
 fn versions<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Versions>, D::Error> {

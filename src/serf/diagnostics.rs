@@ -1,73 +1,23 @@
-//! Failure diagnosis for `serfling why`: collects evidence from all members, and finds the cause by elimination.
-//!
-//! The command sends all members a [`question`], which is an internal ping with a payload. Serf agents ack it like any other
-//! ping. A serfling agent responds with an [`NodeReport`]. The response must fit in a packet, so the latest remark of each kind
-//! comes first. Clocks are not synchronized, so all times are ages.
-//!
-//! [`facts`] reduces the reports to a set of facts, and [`causes`] eliminates every cause that the facts contradict. A single
-//! remaining cause is the verdict. If several remain, [`words`] reports "either A or B" and suggests what to check.
-//!
-//! | evidence | source |
-//! |---|---|
-//! | UDP and TCP results before, during and after the failure | the probing members ([`Note`]s in the gossip journal); suspect messages carry the TCP outcome to all members |
-//! | whether the prober had the same trouble with other members | the prober |
-//! | agent start, host boot, how the previous run ended, stalls and isolation | the agent itself ([`Run`]), once it is reachable |
-//! | leaves, removals, moves, and name or address conflicts | all members |
-//!
-//! An agent's report about itself takes precedence over what other members infer. Serf agents send no reports, so their
-//! diagnosis relies on the other sources.
-
-mod account;
-pub(crate) mod causes;
-pub(crate) mod facts;
-pub(crate) mod words;
+//! Connects a node to [`why`](crate::why): records membership changes in the journal, and builds this node's reports.
 
 use std::collections::HashMap;
 use std::mem::{Discriminant, discriminant};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-pub(crate) use self::account::{NodeReport, Observation, Run};
-use self::causes::{Verdict, judge};
 use super::context::{Action, Context};
 use super::member_list::{Cause, MemberList};
 use super::message::QueryResponseMessage;
-use crate::gossip::codec::extension::{Extensions, RecordType, push_record};
-use crate::gossip::diagnostics::journal::{Entry, Note, TOGETHER};
+use crate::gossip::diagnostics::journal::{Entry, Observation, TOGETHER};
 use crate::model::{Member, MemberEventKind, MemberStatus, NodeName, QueryId};
 use crate::util::lossless;
+use crate::why::causes::{Verdict, judge};
+use crate::why::{NodeReport, Record, Run, subject};
 
-/// The name of the query.
-pub(crate) const PING_QUERY: &str = "_serf_ping";
 /// A new member's join intent usually arrives within this time.
 const JOINS_WITHIN: Duration = Duration::from_secs(3);
 /// Extra bytes to reserve in a response, because a long payload has a longer length prefix than an empty payload.
 const OVERHEAD_BYTES: usize = 8;
-
-/// The query payload that requests diagnostics about the member of this name, or about all failed members if the name is empty.
-///
-/// The payload consists of extension records. A name that exceeds one record continues in the next.
-pub(crate) fn question(name: &str) -> Vec<u8> {
-    let mut payload = Vec::new();
-    for part in lossless::to_bytes(name).chunks(u8::MAX.into()) {
-        push_record(&mut payload, RecordType::Diagnose, part);
-    }
-    if payload.is_empty() {
-        push_record(&mut payload, RecordType::Diagnose, &[]);
-    }
-    payload
-}
-
-/// Whether a payload is a [`question`].
-pub(super) fn is_question(payload: &[u8]) -> bool {
-    Extensions::new(payload).get(RecordType::Diagnose).is_some()
-}
-
-/// The name in a [`question`]; `None` if the payload is not a question.
-fn subject(payload: &[u8]) -> Option<Vec<u8>> {
-    let parts = Extensions::new(payload).get_all(RecordType::Diagnose);
-    is_question(payload).then(|| parts.flatten().copied().collect())
-}
 
 /// Builds this node's report about a member, or about itself.
 pub(super) fn account(cx: &Context, members: &MemberList, name: &str) -> NodeReport {
@@ -89,13 +39,13 @@ pub(super) fn account(cx: &Context, members: &MemberList, name: &str) -> NodeRep
         ),
     };
     let remarks = journal.about(name).rev();
-    let mut remarks: Vec<Observation> = remarks.map(|entry| remark(cx.now, entry)).collect();
+    let mut remarks: Vec<Record> = remarks.map(|entry| remark(cx.now, entry)).collect();
     let failures = remarks
         .iter()
-        .filter(|remark| matches!(remark.note, Note::Failed(_)));
+        .filter(|remark| matches!(remark.note, Observation::Failed(_)));
     let failures = failures.map(|remark| remark.last);
     let failures = failures.fold((0, 0), |(count, first), age| (count + 1, age.max(first)));
-    let mut newer: HashMap<Discriminant<Note>, u32> = HashMap::new();
+    let mut newer: HashMap<Discriminant<Observation>, u32> = HashMap::new();
     remarks.sort_by_cached_key(|remark| {
         let newer = newer.entry(discriminant(&remark.note)).or_default();
         *newer += 1;
@@ -122,7 +72,7 @@ pub(super) fn account(cx: &Context, members: &MemberList, name: &str) -> NodeRep
 fn run(cx: &Context, members: &MemberList, trouble: Instant) -> Run {
     let own = cx.gossip.journal().about(&cx.config.name);
     let delays = own.filter_map(|entry| match entry.note {
-        Note::Late(millis) => {
+        Observation::Stalled(millis) => {
             let is_close = entry.first <= trouble + TOGETHER && trouble <= entry.last + TOGETHER;
             is_close.then_some(millis)
         }
@@ -154,7 +104,7 @@ fn age(now: Instant, at: Instant) -> u32 {
 /// that address.
 fn refused_from(cx: &Context, members: &MemberList, name: &str, ip: IpAddr) -> u32 {
     let mut refused = 0;
-    cx.gossip.refusals().visit(|what, count| {
+    cx.gossip.rejections().visit(|what, count| {
         let is_it = what
             .is_some_and(|(from, _, reason)| from == ip && matches!(reason, "decrypt" | "label"));
         refused += if is_it { count } else { 0 };
@@ -252,7 +202,8 @@ pub(super) fn remember_join(cx: &mut Context, members: &MemberList, name: &str) 
     let status = members.status_since(name);
     let before = status.map_or(0, |status| age(cx.now, status.since));
     if u128::from(before) >= JOINS_WITHIN.as_millis() && *name != *cx.config.name {
-        cx.gossip.remember(cx.now, name, Note::Joined(before));
+        cx.gossip
+            .record(cx.now, name, Observation::JoinIntent(before));
     }
 }
 
@@ -265,21 +216,21 @@ pub(super) fn remember(
     cause: Cause,
 ) {
     let note = match (kind, cause) {
-        (MemberEventKind::Join, _) if cx.gossip.journal().is_gone(name) => Note::Returned,
+        (MemberEventKind::Join, _) if cx.gossip.journal().is_gone(name) => Observation::Recovered,
         (MemberEventKind::Failed, _) => {
             // The cause is reported in the log.
             let from = members.status_since(name).and_then(|it| it.from);
-            Note::Failed(from.map(|from| (&*from).into()))
+            Observation::Failed(from.map(|from| (&*from).into()))
         }
-        (MemberEventKind::Leave, Cause::Itself) => Note::Left,
-        (MemberEventKind::Leave | MemberEventKind::Reap, Cause::Forced) => Note::Removed,
+        (MemberEventKind::Leave, Cause::Itself) => Observation::Left,
+        (MemberEventKind::Leave | MemberEventKind::Reap, Cause::Forced) => Observation::Removed,
         _ => return,
     };
-    cx.gossip.remember(cx.now, name, note);
+    cx.gossip.record(cx.now, name, note);
 }
 
-fn remark(now: Instant, entry: &Entry) -> Observation {
-    Observation {
+fn remark(now: Instant, entry: &Entry) -> Record {
+    Record {
         first: age(now, entry.first),
         last: age(now, entry.last),
         count: entry.count,

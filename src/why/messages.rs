@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::causes::{Verdict, Witness};
-use crate::serf::snapshot::LastRun;
+use crate::why::LastRun;
 
 /// Maximum number of names listed in a sentence.
 pub(crate) const NAMES_MAX: usize = 8;

@@ -1,20 +1,22 @@
 //! Extracts the facts about TCP outcomes and packet delivery.
 
 use super::{Fact, Facts, SAME_ATTEMPT, SAME_TIME, SEVERAL, is_life, is_silence};
-use crate::gossip::diagnostics::journal::{AckPath, DegradedProbe, LARGE_BYTES, Note, Tcp};
-use crate::serf::why::{NodeReport, Observation};
+use crate::gossip::diagnostics::journal::{
+    AckPath, DegradedProbe, LARGE_BYTES, Observation, TcpOutcome,
+};
+use crate::why::{NodeReport, Record};
 
 /// The equivalent of [`SEVERAL`] for the probes of all members combined. A member is probed about once per interval.
 const STEADY_OF_ALL: u32 = 6;
 
 /// The outcome of the failed TCP attempt that a note records, if any.
-fn attempt(note: &Note) -> Option<Tcp> {
+fn attempt(note: &Observation) -> Option<TcpOutcome> {
     let tcp = match note {
-        Note::Probed(probe) => probe.tcp,
-        Note::Stream(tcp) | Note::Suspected(_, tcp) => *tcp,
+        Observation::DegradedProbe(probe) => probe.tcp,
+        Observation::PushPullFailed(tcp) | Observation::Suspected(_, tcp) => *tcp,
         _ => return None,
     };
-    (!matches!(tcp, Tcp::Untried | Tcp::Answered)).then_some(tcp)
+    (!matches!(tcp, TcpOutcome::NotAttempted | TcpOutcome::Acked)).then_some(tcp)
 }
 
 impl<'a> Facts<'a> {
@@ -23,7 +25,7 @@ impl<'a> Facts<'a> {
         if self.has(Fact::Present) {
             // The agent was restarted before any member declared it failed.
             let is_refused =
-                |it: &DegradedProbe| (it.answer, it.tcp) == (AckPath::None, Tcp::Refused);
+                |it: &DegradedProbe| (it.answer, it.tcp) == (AckPath::None, TcpOutcome::Refused);
             let is_refused = self.hard_probes().any(|(_, probe, _)| is_refused(probe));
             return self.note(Fact::Refused, is_refused);
         }
@@ -32,7 +34,7 @@ impl<'a> Facts<'a> {
             let tcp = attempt(&remark.note)?;
             Some((if is_back { remark.first } else { remark.last }, tcp))
         });
-        let attempts: Vec<(u32, Tcp)> = attempts.collect();
+        let attempts: Vec<(u32, TcpOutcome)> = attempts.collect();
         let ages = attempts.iter().map(|(age, _)| *age);
         let decisive = if is_back { ages.max() } else { ages.min() };
         let Some(decisive) = decisive else { return };
@@ -41,13 +43,13 @@ impl<'a> Facts<'a> {
             .filter(|(age, _)| age.abs_diff(decisive) <= SAME_ATTEMPT);
         let ends = same.filter_map(|(_, tcp)| {
             Some(match tcp {
-                Tcp::Untried | Tcp::Answered => return None,
-                Tcp::NoConnection => (0, Fact::Unconnected),
-                Tcp::Mute => (1, Fact::Mute),
-                Tcp::Closed => (2, Fact::Closed),
-                Tcp::OtherKey => (3, Fact::OtherKey),
-                Tcp::Refuses => (4, Fact::Refuses),
-                Tcp::Refused => (5, Fact::Refused),
+                TcpOutcome::NotAttempted | TcpOutcome::Acked => return None,
+                TcpOutcome::ConnectFailed => (0, Fact::Unconnected),
+                TcpOutcome::NoResponse => (1, Fact::Mute),
+                TcpOutcome::Closed => (2, Fact::Closed),
+                TcpOutcome::KeyMismatch => (3, Fact::OtherKey),
+                TcpOutcome::Rejected => (4, Fact::Refuses),
+                TcpOutcome::Refused => (5, Fact::Refused),
             })
         });
         let ends: Vec<(u32, Fact)> = ends.collect();
@@ -64,7 +66,7 @@ impl<'a> Facts<'a> {
     ) -> impl Iterator<Item = (&'a NodeReport, &'a DegradedProbe, u32)> + use<'a> {
         self.remarks()
             .filter_map(|(by, remark)| match &remark.note {
-                Note::Probed(probe) => Some((by, &**probe, remark.count)),
+                Observation::DegradedProbe(probe) => Some((by, &**probe, remark.count)),
                 _ => None,
             })
     }
@@ -72,7 +74,7 @@ impl<'a> Facts<'a> {
     /// Records the facts about packet delivery.
     pub(super) fn note_packets(&mut self) {
         let answers = |wanted: AckPath| {
-            self.count(|_, it| matches!(&it.note, Note::Probed(probe) if probe.answer == wanted))
+            self.count(|_, it| matches!(&it.note, Observation::DegradedProbe(probe) if probe.answer == wanted))
         };
         let (none, late) = (answers(AckPath::None), answers(AckPath::Late));
         let (relayed, tcp) = (answers(AckPath::Relayed), answers(AckPath::Tcp));
@@ -85,7 +87,7 @@ impl<'a> Facts<'a> {
             largest_lost = probe.packet_bytes.max(largest_lost);
         }
         let direct = self.remarks().filter_map(|(_, remark)| match remark.note {
-            Note::Direct(bytes) => Some((remark.count, bytes)),
+            Observation::DirectAck(bytes) => Some((remark.count, bytes)),
             _ => None,
         });
         let (direct, largest) = direct.fold((0u32, 0), |(count, largest), (more, bytes)| {
@@ -105,7 +107,8 @@ impl<'a> Facts<'a> {
         self.note(Fact::LargeArrive, largest >= largest_lost.max(LARGE_BYTES));
         self.note(Fact::Silent, none > late);
         let no_streams = self.count(|_, it| self.is_blocked_stream(it));
-        let mute = self.count(|_, it| it.note == Note::Stream(Tcp::Mute));
+        let mute =
+            self.count(|_, it| it.note == Observation::PushPullFailed(TcpOutcome::NoResponse));
         let is_large = largest_lost >= LARGE_BYTES && direct >= SEVERAL || mute > 0;
         self.note(Fact::LargeLost, is_present && is_large);
         self.note(Fact::Stuck, mute > 1 && none == 0 && no_streams == 0);
@@ -128,10 +131,10 @@ impl<'a> Facts<'a> {
     /// Whether a remark shows that TCP is blocked. A host also refuses connections just after its agent exits. A refusal
     /// therefore counts only if the agent reports that it was running, or if refusals continue for longer than failure detection
     /// takes.
-    fn is_blocked_stream(&self, remark: &Observation) -> bool {
+    fn is_blocked_stream(&self, remark: &Record) -> bool {
         match remark.note {
-            Note::Stream(Tcp::NoConnection) => true,
-            Note::Stream(Tcp::Refused) => match self.own() {
+            Observation::PushPullFailed(TcpOutcome::ConnectFailed) => true,
+            Observation::PushPullFailed(TcpOutcome::Refused) => match self.own() {
                 Some(own) => own.run.started > remark.last,
                 None => remark.first.saturating_sub(remark.last) >= SAME_TIME,
             },
@@ -149,11 +152,12 @@ impl<'a> Facts<'a> {
     }
 
     /// The reporters that reach the subject only through indirect probes.
-    pub(in crate::serf::why) fn detour(&self) -> Vec<String> {
+    pub(in crate::why) fn detour(&self) -> Vec<String> {
         self.tellers(|account| {
-            let is_relayed = |by: &NodeReport, it: &Observation| {
+            let is_relayed = |by: &NodeReport, it: &Record| {
                 let is_it = |probe: &DegradedProbe| probe.answer == AckPath::Relayed;
-                by.from == account.from && matches!(&it.note, Note::Probed(probe) if is_it(probe))
+                by.from == account.from
+                    && matches!(&it.note, Observation::DegradedProbe(probe) if is_it(probe))
             };
             // With one-third packet loss in each direction, four consecutive indirect acks are not unusual.
             self.count(is_relayed) >= 2 * SEVERAL
@@ -161,7 +165,7 @@ impl<'a> Facts<'a> {
     }
 
     /// Whether packets from the subject reach the reporters whose own packets are lost. `None` unless those reporters agree.
-    pub(in crate::serf::why) fn hears(&self) -> Option<bool> {
+    pub(in crate::why) fn hears(&self) -> Option<bool> {
         let mut hears = self.accounts.iter().filter_map(|it| it.hears_it);
         let first = hears.next()?;
         hears.all(|other| other == first).then_some(first)

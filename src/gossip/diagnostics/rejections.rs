@@ -71,12 +71,12 @@ type Refused = (IpAddr, &'static str, &'static str);
 
 /// Counts of rejected packets and streams.
 #[derive(Debug, Default)]
-pub struct Refusals {
+pub struct Rejections {
     entries: Vec<(Refused, u64)>,
     others: u64,
 }
 
-impl Refusals {
+impl Rejections {
     /// Counts a rejected packet or stream.
     pub(crate) fn add(&mut self, from: SocketAddr, transport: &'static str, reason: Reason) {
         let what = (from.ip().to_canonical(), transport, reason.as_str());
@@ -109,9 +109,9 @@ impl Refusals {
 mod tests {
     use super::*;
 
-    fn shown(refusals: &Refusals) -> Vec<(String, u64)> {
+    fn shown(rejections: &Rejections) -> Vec<(String, u64)> {
         let mut shown = Vec::new();
-        refusals.visit(|what, count| {
+        rejections.visit(|what, count| {
             let name = what.map_or_else(String::new, |(source, transport, reason)| {
                 format!("{source} {transport} {reason}")
             });
@@ -122,33 +122,33 @@ mod tests {
 
     #[test]
     fn counts_are_kept_per_source_and_reason() {
-        let mut refusals = Refusals::default();
+        let mut rejections = Rejections::default();
         let [a, b] = [1, 2].map(|last| SocketAddr::from(([10, 0, 0, last], 7946)));
-        refusals.add(a, PACKET, Reason::Decrypt);
-        refusals.add(a, PACKET, Reason::Decrypt);
-        refusals.add(a, STREAM, Reason::Decrypt);
-        refusals.add(b, PACKET, Reason::Label);
+        rejections.add(a, PACKET, Reason::Decrypt);
+        rejections.add(a, PACKET, Reason::Decrypt);
+        rejections.add(a, STREAM, Reason::Decrypt);
+        rejections.add(b, PACKET, Reason::Label);
         let expected = [
             ("10.0.0.1 packet decrypt", 2),
             ("10.0.0.1 stream decrypt", 1),
             ("10.0.0.2 packet label", 1),
         ];
         assert_eq!(
-            shown(&refusals),
+            shown(&rejections),
             expected.map(|(name, count)| (name.to_owned(), count))
         );
     }
 
     #[test]
     fn spoofed_sources_do_not_evict_heavy_hitter() {
-        let mut refusals = Refusals::default();
+        let mut rejections = Rejections::default();
         let loud = SocketAddr::from(([10, 0, 0, 1], 7946));
         for number in 0..10_000u32 {
-            refusals.add(loud, PACKET, Reason::Decrypt);
+            rejections.add(loud, PACKET, Reason::Decrypt);
             let invented = SocketAddr::from((number.to_be_bytes(), 7946));
-            refusals.add(invented, PACKET, Reason::Malformed);
+            rejections.add(invented, PACKET, Reason::Malformed);
         }
-        let shown = shown(&refusals);
+        let shown = shown(&rejections);
         assert_eq!(shown.len(), ENTRIES_MAX + 1);
         assert!(shown.contains(&("10.0.0.1 packet decrypt".to_owned(), 10_000)));
         assert_eq!(shown.iter().map(|(_, count)| count).sum::<u64>(), 20_000);

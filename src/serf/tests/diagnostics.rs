@@ -1,9 +1,9 @@
 //! Tests of the diagnostic reports that a node returns to `serfling why`.
 
 use super::*;
-use crate::gossip::diagnostics::journal::{Note, Tcp};
-use crate::serf::why::causes::{Verdict, judge};
-use crate::serf::why::{NodeReport, PING_QUERY, Run, question};
+use crate::gossip::diagnostics::journal::{Observation, TcpOutcome};
+use crate::why::causes::{Verdict, judge};
+use crate::why::{NodeReport, PING_QUERY, Run, question};
 
 /// The node's report, as a local client receives it.
 fn ask(scene: &mut Scene, name: &str) -> Option<NodeReport> {
@@ -33,7 +33,7 @@ fn report_includes_membership_changes() {
     let [remark] = &account.remarks[..] else {
         panic!("{account:?}");
     };
-    assert_eq!(remark.note, Note::Failed(Some("n9".into())));
+    assert_eq!(remark.note, Observation::Failed(Some("n9".into())));
     assert!((3000..3100).contains(&remark.last), "{remark:?}");
     assert_eq!((&*account.from, account.failures.0), ("me", 1));
     // No peer responds in this test, so discard the resulting isolation.
@@ -65,19 +65,23 @@ fn report_fits_response_limit() {
     scene.meet("n2", 2);
     let now = scene.now;
     let gossip = scene.gossip();
-    gossip.remember(now, "n2", Note::Stream(Tcp::Refused));
+    gossip.record(now, "n2", Observation::PushPullFailed(TcpOutcome::Refused));
     for number in 0..40 {
         let name = format!("a-name-of-usual-length-{number}");
-        gossip.remember(now, "n2", Note::Suspected(name.into(), Tcp::Untried));
+        gossip.record(
+            now,
+            "n2",
+            Observation::Suspected(name.into(), TcpOutcome::NotAttempted),
+        );
     }
     let account = ask(&mut scene, "n2").unwrap();
     let count = account.remarks.len();
     assert!((10..40).contains(&count), "{count}");
-    let kept = |note: &Note| account.remarks.iter().any(|remark| remark.note == *note);
-    assert!(kept(&Note::Stream(Tcp::Refused)));
-    assert!(kept(&Note::Suspected(
+    let kept = |note: &Observation| account.remarks.iter().any(|remark| remark.note == *note);
+    assert!(kept(&Observation::PushPullFailed(TcpOutcome::Refused)));
+    assert!(kept(&Observation::Suspected(
         "a-name-of-usual-length-39".into(),
-        Tcp::Untried
+        TcpOutcome::NotAttempted
     )));
 }
 

@@ -7,10 +7,10 @@ mod packets;
 
 use std::net::IpAddr;
 
-use super::{NodeReport, Observation};
-use crate::gossip::diagnostics::journal::{AckPath, Note};
+use super::{NodeReport, Record};
+use crate::gossip::diagnostics::journal::{AckPath, Observation};
 use crate::model::MemberStatus;
-use crate::serf::snapshot::LastRun;
+use crate::why::LastRun;
 
 /// Observations up to this long before the latest problem belong to the same incident, in milliseconds.
 pub(crate) const INCIDENT_WINDOW: u32 = 60_000;
@@ -175,16 +175,16 @@ const fn bit(fact: Fact) -> u64 {
     1 << fact as u32
 }
 
-const fn is_life(note: &Note) -> bool {
+const fn is_life(note: &Observation) -> bool {
     match note {
-        Note::Probed(probe) => !matches!(probe.answer, AckPath::None),
-        Note::Direct(_) | Note::Refuted | Note::Returned => true,
+        Observation::DegradedProbe(probe) => !matches!(probe.answer, AckPath::None),
+        Observation::DirectAck(_) | Observation::Refuted | Observation::Recovered => true,
         _ => false,
     }
 }
 
-fn is_silence(note: &Note) -> bool {
-    matches!(note, Note::Probed(probe) if probe.answer == AckPath::None)
+fn is_silence(note: &Observation) -> bool {
+    matches!(note, Observation::DegradedProbe(probe) if probe.answer == AckPath::None)
 }
 
 impl<'a> Facts<'a> {
@@ -225,37 +225,35 @@ impl<'a> Facts<'a> {
         self.accounts.iter().find(|it| it.from == self.name)
     }
 
-    fn all_remarks(&self) -> impl Iterator<Item = (&'a NodeReport, &'a Observation)> + use<'a> {
+    fn all_remarks(&self) -> impl Iterator<Item = (&'a NodeReport, &'a Record)> + use<'a> {
         let accounts = self.accounts.iter();
         accounts.flat_map(|account| account.remarks.iter().map(move |remark| (account, remark)))
     }
 
     /// The remarks that belong to the incident, each with the report that contains it.
-    pub(super) fn remarks(
-        &self,
-    ) -> impl Iterator<Item = (&'a NodeReport, &'a Observation)> + use<'a> {
+    pub(super) fn remarks(&self) -> impl Iterator<Item = (&'a NodeReport, &'a Record)> + use<'a> {
         let (newest, oldest) = self.phase;
         self.all_remarks()
             .filter(move |(_, remark)| (newest..=oldest).contains(&remark.last))
     }
 
     /// The age of the latest matching note.
-    fn latest(&self, is_it: impl Fn(&Note) -> bool) -> Option<u32> {
+    fn latest(&self, is_it: impl Fn(&Observation) -> bool) -> Option<u32> {
         let remarks = self.all_remarks().map(|(_, remark)| remark);
         let remarks = remarks.filter(|remark| is_it(&remark.note));
         remarks.map(|remark| remark.last).min()
     }
 
-    fn count(&self, is_it: impl Fn(&NodeReport, &Observation) -> bool) -> u32 {
+    fn count(&self, is_it: impl Fn(&NodeReport, &Record) -> bool) -> u32 {
         let remarks = self.remarks().filter(|(by, remark)| is_it(by, remark));
         remarks.fold(0, |sum: u32, (_, remark)| sum.saturating_add(remark.count))
     }
 
     /// Determines whether the subject is down, has recovered or never failed, and sets the time window of the incident.
     fn find_phase(&mut self) {
-        let failed = self.latest(|note| matches!(note, Note::Failed(_)));
+        let failed = self.latest(|note| matches!(note, Observation::Failed(_)));
         let lived = self.latest(is_life).unwrap_or(u32::MAX);
-        let moved = self.latest(|note| matches!(note, Note::Moved(_)));
+        let moved = self.latest(|note| matches!(note, Observation::AddressChanged(_)));
         let moved = moved.map_or(u32::MAX, |age| age.saturating_sub(SAME_TIME));
         let is_unanswered = self
             .all_remarks()
@@ -266,7 +264,12 @@ impl<'a> Facts<'a> {
             let silences = silences.filter(|it| is_silence(&it.note) && it.last < lived);
             let silences = silences.fold(0, |sum: u32, remark| sum.saturating_add(remark.count));
             self.note(Fact::Early, !is_gone && silences < SEVERAL);
-            let end = |note: &Note| matches!(note, Note::Failed(_) | Note::Left | Note::Removed);
+            let end = |note: &Observation| {
+                matches!(
+                    note,
+                    Observation::Failed(_) | Observation::Left | Observation::Removed
+                )
+            };
             let ended = self.latest(end).unwrap_or_default();
             self.phase = (0, ended.saturating_add(INCIDENT_WINDOW));
             self.failed = failed;
@@ -274,14 +277,16 @@ impl<'a> Facts<'a> {
             self.note(Fact::LongGone, is_long);
             return self.note(Fact::Gone, true);
         }
-        let trouble = self.latest(Note::is_trouble).unwrap_or(u32::MAX);
+        let trouble = self.latest(Observation::is_trouble).unwrap_or(u32::MAX);
         self.phase = (0, trouble.saturating_add(INCIDENT_WINDOW));
         let returned = self.all_remarks().map(|(_, remark)| remark);
-        let returned = returned.filter(|it| it.note == Note::Returned && Some(it.last) < failed);
+        let returned =
+            returned.filter(|it| it.note == Observation::Recovered && Some(it.last) < failed);
         let returned = returned.map(|remark| remark.last).max();
         if let Some((failed, returned)) = failed.zip(returned) {
-            let since = |_: &NodeReport, it: &Observation| {
-                it.last < returned.saturating_sub(SAME_TIME) && matches!(it.note, Note::Probed(_))
+            let since = |_: &NodeReport, it: &Record| {
+                it.last < returned.saturating_sub(SAME_TIME)
+                    && matches!(it.note, Observation::DegradedProbe(_))
             };
             if self.count(since) < SEVERAL {
                 (self.failed, self.returned) = (Some(failed), Some(returned));
@@ -297,7 +302,8 @@ impl<'a> Facts<'a> {
     fn begin(&self) -> Option<u32> {
         let remarks = self.remarks().map(|(_, remark)| remark);
         let trouble = remarks.filter(|it| {
-            is_silence(&it.note) || matches!(it.note, Note::Suspected(..) | Note::Failed(_))
+            is_silence(&it.note)
+                || matches!(it.note, Observation::Suspected(..) | Observation::Failed(_))
         });
         trouble.map(|remark| remark.first).max()
     }
@@ -313,7 +319,11 @@ impl<'a> Facts<'a> {
     pub(super) fn is_witness(&self, account: &NodeReport) -> bool {
         let mut remarks = self.remarks();
         remarks.any(|(by, it)| {
-            by.from == account.from && matches!(it.note, Note::Probed(_) | Note::Stream(_))
+            by.from == account.from
+                && matches!(
+                    it.note,
+                    Observation::DegradedProbe(_) | Observation::PushPullFailed(_)
+                )
         })
     }
 
@@ -344,11 +354,14 @@ impl<'a> Facts<'a> {
     /// Records the facts about departures, address changes, and name or address conflicts.
     fn note_places(&mut self) {
         let is_gone = self.has(Fact::Gone);
-        let failed = self.latest(|note| matches!(note, Note::Failed(_)));
-        let left = self.latest(|note| matches!(note, Note::Left | Note::Removed));
+        let failed = self.latest(|note| matches!(note, Observation::Failed(_)));
+        let left = self.latest(|note| matches!(note, Observation::Left | Observation::Removed));
         if let Some(left) = left.filter(|left| is_gone && failed.is_none_or(|it| it >= *left)) {
-            let here = self.remarks().any(|(_, it)| it.note == Note::RemovedHere);
-            let is_removed = here || self.latest(|note| *note == Note::Removed) == Some(left);
+            let here = self
+                .remarks()
+                .any(|(_, it)| it.note == Observation::RemovedLocally);
+            let is_removed =
+                here || self.latest(|note| *note == Observation::Removed) == Some(left);
             self.note(
                 Fact::OtherKey,
                 self.accounts.iter().any(|it| it.refused > 0),
@@ -363,19 +376,26 @@ impl<'a> Facts<'a> {
             );
             return;
         }
-        let moved = self.latest(|note| matches!(note, Note::Moved(_)));
+        let moved = self.latest(|note| matches!(note, Observation::AddressChanged(_)));
         // Stale claims circulate for a few seconds after a move.
         let claimed = self.remarks().any(|(_, it)| {
-            matches!(it.note, Note::Claimed(_))
+            matches!(it.note, Observation::NameConflict(_))
                 && moved.is_none_or(|moved| moved > it.last.saturating_add(SAME_TIME))
         });
         self.note(Fact::Claimed, claimed);
         // Other members notice a move by probing the old address.
-        let hard = self.latest(|note| matches!(note, Note::Probed(_) | Note::Stream(_)));
+        let hard = self.latest(|note| {
+            matches!(
+                note,
+                Observation::DegradedProbe(_) | Observation::PushPullFailed(_)
+            )
+        });
         let is_latest = |moved| hard.is_none_or(|age| age.saturating_add(SAME_TIME) >= moved);
         self.note(Fact::Moved, !is_gone && moved.is_some_and(is_latest));
         let mistaken = self.remarks().filter(|(by, it)| {
-            it.note == Note::Mistaken && by.from != self.name && !self.has(Fact::Moved)
+            it.note == Observation::MisdirectedPing
+                && by.from != self.name
+                && !self.has(Fact::Moved)
         });
         if let Some(first) = mistaken.map(|(_, remark)| remark.first).max() {
             self.note(Fact::Mistaken, true);
@@ -392,7 +412,7 @@ impl<'a> Facts<'a> {
     pub(super) fn heard(&self) -> Option<(IpAddr, Fact)> {
         let lived = self.latest(is_life).unwrap_or(u32::MAX);
         self.remarks().find_map(|(account, remark)| {
-            let Note::Heard(ip) = remark.note else {
+            let Observation::PingFrom(ip) = remark.note else {
                 return None;
             };
             let announced = account.addr.map(|addr| addr.ip());
@@ -423,12 +443,12 @@ impl<'a> Facts<'a> {
                 run.started < begin && returned.abs_diff(run.started) <= INCIDENT_WINDOW
             }
             (Some(begin), None) => {
-                let trouble = self.latest(Note::is_trouble).unwrap_or(begin);
+                let trouble = self.latest(Observation::is_trouble).unwrap_or(begin);
                 run.started < begin && trouble <= run.started.saturating_add(SAME_TIME)
             }
             // A fast restart may go undetected. Other members have then known the subject for longer than its uptime.
             (None, _) => self.all_remarks().any(|(_, it)| {
-                matches!(it.note, Note::Joined(before) if is_close(it.last)
+                matches!(it.note, Observation::JoinIntent(before) if is_close(it.last)
                     && it.last.saturating_add(before) > run.started.saturating_add(TOLD_WITHIN))
             }),
         };
@@ -441,14 +461,14 @@ impl<'a> Facts<'a> {
         self.note(Fact::HeldUp, delay >= LONG_PAUSE);
         self.note(Fact::Delayed, delay > 0);
         let is_unanswered =
-            |(_, it): (&NodeReport, &Observation)| matches!(it.note, Note::Unanswered(_));
+            |(_, it): (&NodeReport, &Record)| matches!(it.note, Observation::Isolated(_));
         self.note(Fact::Unanswered, self.remarks().any(is_unanswered));
     }
 
     /// The length of the subject's longest stall, in milliseconds.
     pub(super) fn delay(&self) -> Option<u32> {
         let delays = self.remarks().filter_map(|(_, remark)| match remark.note {
-            Note::Late(millis) => Some(millis),
+            Observation::Stalled(millis) => Some(millis),
             _ => None,
         });
         delays.max()

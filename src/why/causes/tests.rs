@@ -9,9 +9,9 @@
 use std::time::Duration;
 
 use super::*;
-use crate::gossip::diagnostics::journal::{AckPath, DegradedProbe, Tcp};
+use crate::gossip::diagnostics::journal::{AckPath, DegradedProbe, TcpOutcome};
 use crate::model::MemberStatus;
-use crate::serf::why::{Observation, Run};
+use crate::why::{Record, Run};
 
 const CASES: &[(&str, &str)] = &[
     // The node is down.
@@ -318,8 +318,8 @@ fn addr(last: u8) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, last], 7946))
 }
 
-fn probed(answer: AckPath, tcp: Tcp, packet_bytes: u32) -> Note {
-    Note::Probed(Box::new(DegradedProbe {
+fn probed(answer: AckPath, tcp: TcpOutcome, packet_bytes: u32) -> Observation {
+    Observation::DegradedProbe(Box::new(DegradedProbe {
         answer,
         tcp,
         relays: vec!["n4".into()],
@@ -327,51 +327,56 @@ fn probed(answer: AckPath, tcp: Tcp, packet_bytes: u32) -> Note {
     }))
 }
 
-fn tcp(word: Option<&&str>) -> Tcp {
+fn tcp(word: Option<&&str>) -> TcpOutcome {
     match word {
-        Some(&"refused") => Tcp::Refused,
-        Some(&"down") => Tcp::NoConnection,
-        Some(&"mute") => Tcp::Mute,
-        Some(&"closed") => Tcp::Closed,
-        Some(&"key") => Tcp::OtherKey,
-        Some(&"refuses") => Tcp::Refuses,
+        Some(&"refused") => TcpOutcome::Refused,
+        Some(&"down") => TcpOutcome::ConnectFailed,
+        Some(&"mute") => TcpOutcome::NoResponse,
+        Some(&"closed") => TcpOutcome::Closed,
+        Some(&"key") => TcpOutcome::KeyMismatch,
+        Some(&"refuses") => TcpOutcome::Rejected,
         other => panic!("{other:?}"),
     }
 }
 
-fn remark(text: &str) -> Observation {
+fn remark(text: &str) -> Record {
     let words: Vec<&str> = text.split_whitespace().collect();
     let more = words.get(2);
     let both = || Box::new((addr(3), addr(9)));
     let note = match words[1] {
         "silent" => probed(AckPath::None, tcp(more), 80),
-        "relayed" => probed(AckPath::Relayed, Tcp::Untried, 80),
-        "tcp" => probed(AckPath::Tcp, Tcp::Answered, 80),
-        "large" => probed(AckPath::Tcp, Tcp::Answered, 900),
-        "late" => probed(AckPath::Late, Tcp::Answered, 80),
-        "direct" => Note::Direct(90),
-        "stream" => Note::Stream(tcp(more)),
-        "suspected" => Note::Suspected("n1".into(), more.map_or(Tcp::Untried, |_| tcp(more))),
-        "unanswered" => Note::Unanswered(false),
-        "refuted" => Note::Refuted,
-        "failed" => Note::Failed(Some("n1".into())),
-        "left" => Note::Left,
-        "removed" => Note::Removed,
-        "removed-here" => Note::RemovedHere,
-        "back" => Note::Returned,
-        "joined" => Note::Joined(more.map_or(0, |before| before.parse::<u32>().unwrap() * 1000)),
-        "moved" => Note::Moved(both()),
-        "claimed" => Note::Claimed(both()),
-        "heard" => Note::Heard(addr(more.unwrap().parse().unwrap()).ip()),
-        "mistaken" => Note::Mistaken,
-        "held-up" => Note::Late(8000),
-        "late-turn" => Note::Late(600),
+        "relayed" => probed(AckPath::Relayed, TcpOutcome::NotAttempted, 80),
+        "tcp" => probed(AckPath::Tcp, TcpOutcome::Acked, 80),
+        "large" => probed(AckPath::Tcp, TcpOutcome::Acked, 900),
+        "late" => probed(AckPath::Late, TcpOutcome::Acked, 80),
+        "direct" => Observation::DirectAck(90),
+        "stream" => Observation::PushPullFailed(tcp(more)),
+        "suspected" => Observation::Suspected(
+            "n1".into(),
+            more.map_or(TcpOutcome::NotAttempted, |_| tcp(more)),
+        ),
+        "unanswered" => Observation::Isolated(false),
+        "refuted" => Observation::Refuted,
+        "failed" => Observation::Failed(Some("n1".into())),
+        "left" => Observation::Left,
+        "removed" => Observation::Removed,
+        "removed-here" => Observation::RemovedLocally,
+        "back" => Observation::Recovered,
+        "joined" => {
+            Observation::JoinIntent(more.map_or(0, |before| before.parse::<u32>().unwrap() * 1000))
+        }
+        "moved" => Observation::AddressChanged(both()),
+        "claimed" => Observation::NameConflict(both()),
+        "heard" => Observation::PingFrom(addr(more.unwrap().parse().unwrap()).ip()),
+        "mistaken" => Observation::MisdirectedPing,
+        "held-up" => Observation::Stalled(8000),
+        "late-turn" => Observation::Stalled(600),
         other => panic!("{other}"),
     };
     let (first, last) = words[0].split_once("..").unwrap_or((words[0], words[0]));
     let [first, last] = [first, last].map(|age| age.parse::<u32>().unwrap() * 1000);
     let count = words.last().and_then(|word| word.strip_prefix('x'));
-    Observation {
+    Record {
         first,
         last,
         count: count.map_or(1, |count| count.parse().unwrap()),

@@ -9,8 +9,8 @@ use std::net::{IpAddr, SocketAddr};
 use super::NodeReport;
 use super::facts::Fact::{self, *};
 use super::facts::Facts;
-use crate::gossip::diagnostics::journal::Note;
-use crate::serf::snapshot::LastRun;
+use crate::gossip::diagnostics::journal::Observation;
+use crate::why::LastRun;
 
 /// The diagnosed cause of a member's current or most recent problem.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -221,14 +221,16 @@ fn accusers(facts: &Facts<'_>) -> Verdict {
 }
 
 fn removed(facts: &Facts<'_>) -> Verdict {
-    let mut here = facts.remarks().filter(|it| it.1.note == Note::RemovedHere);
+    let mut here = facts
+        .remarks()
+        .filter(|it| it.1.note == Observation::RemovedLocally);
     Verdict::Removed(here.next().map(|(account, _)| account.from.clone()))
 }
 
 /// Returns the verdict for the first remark that yields one.
 fn by_remark(
     facts: &Facts<'_>,
-    verdict: impl Fn(&NodeReport, &Note) -> Option<Verdict>,
+    verdict: impl Fn(&NodeReport, &Observation) -> Option<Verdict>,
 ) -> Verdict {
     let mut remarks = facts.remarks();
     let found = remarks.find_map(|(account, remark)| verdict(account, &remark.note));
@@ -237,21 +239,21 @@ fn by_remark(
 
 fn name_shared(facts: &Facts<'_>) -> Verdict {
     by_remark(facts, |_, note| match note {
-        Note::Claimed(both) => Some(Verdict::NameConflict(both.0, both.1)),
+        Observation::NameConflict(both) => Some(Verdict::NameConflict(both.0, both.1)),
         _ => None,
     })
 }
 
 fn moved(facts: &Facts<'_>) -> Verdict {
     by_remark(facts, |_, note| match note {
-        Note::Moved(both) => Some(Verdict::AddressChanged(both.0, both.1)),
+        Observation::AddressChanged(both) => Some(Verdict::AddressChanged(both.0, both.1)),
         _ => None,
     })
 }
 
 fn address_taken(facts: &Facts<'_>) -> Verdict {
     by_remark(facts, |account, note| {
-        let is_it = *note == Note::Mistaken && account.from != facts.name;
+        let is_it = *note == Observation::MisdirectedPing && account.from != facts.name;
         is_it.then(|| Verdict::AddressReused(account.from.clone()))
     })
 }
@@ -321,7 +323,7 @@ fn detour(facts: &Facts<'_>) -> Verdict {
 
 fn no_cause(facts: &Facts<'_>) -> Verdict {
     let said_by = facts.remarks().find_map(|(_, remark)| match &remark.note {
-        Note::Suspected(from, _) | Note::Failed(Some(from)) => Some(from.to_string()),
+        Observation::Suspected(from, _) | Observation::Failed(Some(from)) => Some(from.to_string()),
         _ => None,
     });
     let has_witness = !facts.tellers(|it| facts.is_witness(it)).is_empty();

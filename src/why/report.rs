@@ -8,9 +8,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::gossip::diagnostics::journal::{NOTES_PER_MEMBER, Note};
+use crate::gossip::diagnostics::journal::{NOTES_PER_MEMBER, Observation};
 use crate::model::MemberStatus;
-use crate::serf::snapshot::LastRun;
 use crate::util::msgpack;
 
 /// First byte of a payload. The fields are positional to save space, so any change to them needs a new version.
@@ -48,7 +47,7 @@ pub(crate) struct NodeReport {
     /// The reporter's own condition.
     pub run: Run,
     /// The observations, starting with the latest of each kind.
-    pub remarks: Vec<Observation>,
+    pub remarks: Vec<Record>,
 }
 
 /// What an agent knows about itself. Times are ages in milliseconds.
@@ -68,9 +67,24 @@ pub(crate) struct Run {
     pub unanswered: Option<(u32, bool)>,
 }
 
-/// A [`Note`] with its age.
+/// How a node's last run ended.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum LastRun {
+    /// There is no snapshot, or a Serf agent has written it.
+    #[default]
+    #[serde(rename = "u")]
+    Unknown,
+    /// The node shut down cleanly.
+    #[serde(rename = "e")]
+    Ended,
+    /// The node crashed or was killed.
+    #[serde(rename = "k")]
+    Killed,
+}
+
+/// A [`Observation`] with its age.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Observation {
+pub(crate) struct Record {
     /// Age of the first occurrence, in milliseconds.
     pub first: u32,
     /// Age of the latest occurrence, in milliseconds.
@@ -78,7 +92,7 @@ pub(crate) struct Observation {
     /// Number of occurrences.
     pub count: u32,
     /// The observation.
-    pub note: Note,
+    pub note: Observation,
 }
 
 impl NodeReport {
@@ -103,7 +117,7 @@ impl NodeReport {
     }
 
     /// Whether the reporter knows nothing about the subject.
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.status == MemberStatus::None
             && self.remarks.is_empty()
             && !self.subject_has_not_rejoined()
@@ -130,7 +144,7 @@ impl NodeReport {
     }
 
     /// Encodes the report in at most `room` bytes.
-    pub(super) fn encode(self, room: usize) -> Vec<u8> {
+    pub(crate) fn encode(self, room: usize) -> Vec<u8> {
         payload(&self.cut(room, 0))
     }
 
@@ -155,8 +169,8 @@ impl NodeReport {
         }
         for remark in &mut self.remarks {
             match &mut remark.note {
-                Note::Probed(probe) => probe.relays.clear(),
-                Note::Suspected(by, _) => *by = "".into(),
+                Observation::DegradedProbe(probe) => probe.relays.clear(),
+                Observation::Suspected(by, _) => *by = "".into(),
                 _ => {}
             }
         }
@@ -164,7 +178,7 @@ impl NodeReport {
     }
 
     /// Encodes reports about `count` subjects, which share `room` bytes. Trailing reports that do not fit are omitted.
-    pub(super) fn encode_all(
+    pub(crate) fn encode_all(
         all: impl Iterator<Item = (String, Self)>,
         count: usize,
         room: usize,
@@ -197,7 +211,7 @@ impl NodeReport {
     fn limit(&mut self) {
         self.remarks.truncate(NOTES_PER_MEMBER);
         for remark in &mut self.remarks {
-            if let Note::Probed(probe) = &mut remark.note {
+            if let Observation::DegradedProbe(probe) = &mut remark.note {
                 probe.relays.truncate(RELAYS_MAX);
             }
         }
