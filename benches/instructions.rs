@@ -281,10 +281,8 @@ fn packets() {
 
 /// A thousand probes by a node with a hundred peers. Each probe is acked and followed by a probe of this node.
 fn probes() {
-    let plain = EnvelopeConfig {
-        compress: false,
-        ..EnvelopeConfig::default()
-    };
+    let mut plain = EnvelopeConfig::default();
+    plain.compress = false;
     let mut serf = gossip::serf(plain.clone());
     gossip::merge(&mut serf, 0, &gossip::sealed(plain.clone(), 100));
     let (envelope, mut scratch) = (Envelope::new(plain), PacketScratch::default());
@@ -335,10 +333,8 @@ fn probes() {
 
 /// A push/pull with new nodes, then the same again.
 fn push_pull() {
-    let plain = EnvelopeConfig {
-        compress: false,
-        ..EnvelopeConfig::default()
-    };
+    let mut plain = EnvelopeConfig::default();
+    plain.compress = false;
     let bytes = gossip::sealed(plain, 2000);
     let mut serf = gossip::serf(EnvelopeConfig::default());
     measured(&mut || {

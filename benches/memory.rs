@@ -108,10 +108,9 @@ fn answer_pings(serf: &mut Serf, now: Instant) {
 }
 
 fn plain() -> EnvelopeConfig {
-    EnvelopeConfig {
-        compress: false,
-        ..EnvelopeConfig::default()
-    }
+    let mut config = EnvelopeConfig::default();
+    config.compress = false;
+    config
 }
 
 /// Joins a node that knows this many members.

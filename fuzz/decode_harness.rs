@@ -36,13 +36,12 @@ const HELD_BYTES_MAX: usize = 33 * 1024 * 1024;
 fn envelope(how: u8) -> Envelope {
     let label = if how & 1 != 0 { "fuzz" } else { "" };
     let key = Key::new(&[7; 16]).expect("a key");
-    Envelope::new(EnvelopeConfig {
-        label: Label::new(label).expect("a label"),
-        keyring: (how & 2 != 0).then(|| Keyring::new(key)),
-        compress: how & 4 != 0,
-        verify_incoming: how & 8 == 0,
-        ..EnvelopeConfig::default()
-    })
+    let mut config = EnvelopeConfig::default();
+    config.label = Label::new(label).expect("a label");
+    config.keyring = (how & 2 != 0).then(|| Keyring::new(key));
+    config.compress = how & 4 != 0;
+    config.verify_incoming = how & 8 == 0;
+    Envelope::new(config)
 }
 
 fn write<T: Serialize>(value: &T) -> Vec<u8> {

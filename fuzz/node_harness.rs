@@ -132,12 +132,9 @@ impl Scene {
         }
         if how & 16 != 0 {
             let key = Key::new(&[7; 16]).expect("a key");
-            config.gossip.envelope = EnvelopeConfig {
-                keyring: Some(Keyring::new(key)),
-                // Accept plaintext, so that this harness need not encrypt its packets.
-                verify_incoming: false,
-                ..EnvelopeConfig::default()
-            };
+            config.gossip.envelope.keyring = Some(Keyring::new(key));
+            // Accept plaintext, so that this harness need not encrypt its packets.
+            config.gossip.envelope.verify_incoming = false;
         }
         let mut serf =
             Serf::new(now, config, StdRng::seed_from_u64(how.into())).expect("it starts");
@@ -443,14 +440,12 @@ impl Scene {
             return;
         }
         let (name, options) = (choices.of(&TEXTS), choices.byte());
-        let request = QueryRequest {
-            name: name.to_owned(),
-            request_ack: options & 1 != 0,
-            request_outcomes: options & 2 != 0,
-            relay_factor: choices.byte() % 4,
-            timeout: choices.of(&[None, Some(Duration::from_secs(1))]),
-            ..QueryRequest::default()
-        };
+        let mut request = QueryRequest::default();
+        request.name = name.to_owned();
+        request.request_ack = options & 1 != 0;
+        request.request_outcomes = options & 2 != 0;
+        request.relay_factor = choices.byte() % 4;
+        request.timeout = choices.of(&[None, Some(Duration::from_secs(1))]);
         if let Ok(query) = self.serf.query(self.now, request) {
             assert!(self.asked.insert(query));
         }

@@ -11,6 +11,8 @@
 
 mod filter;
 mod member_table;
+#[cfg(test)]
+pub(crate) mod testing;
 
 pub use crate::util::work::{Clock, TimeSlice};
 pub use filter::QueryFilter;

@@ -24,9 +24,10 @@
 //! | Run a cluster node | `node::Server::serf` | `serf`, `reactor` |
 //! | Serve Serf's RPC from a custom backend | `node::Server::new`, `cluster::Cluster` | `reactor` |
 //! | Add the HTTP API | `http` | `http` |
-//! | Add the DNS server | `dns` | `dns`, `reactor` |
-//! | Supply your own sockets and clock | `node::Node` | `rpc` |
-//! | Use a sans-I/O protocol core directly | `gossip`, `serf`, `mdns` | `gossip`, `serf`, `mdns` |
+//! | Add the DNS server | `dns` | `dns` |
+//! | Supply your own sockets and clock | `node::Node` | `reactor` |
+//! | Discover peers by multicast DNS | `mdns` | `mdns` |
+//! | Use a sans-I/O protocol core directly | `gossip`, `serf` | `serf` |
 //!
 //! The default features build the complete agent, so set `default-features = false`. See `docs/embedding.md` for a guide.
 //!
@@ -62,82 +63,51 @@
 //! To embed a node, start with `node::Server`. To understand the code, start with `node::Node`. To talk to an agent, use
 //! `client::Client`.
 
-// The lower-level modules serve all features, so parts of them are unused when some features are disabled.
-#![cfg_attr(
-    not(all(feature = "cli", feature = "internals")),
-    allow(
-        dead_code,
-        unused_imports,
-        unused_macros,
-        unused_mut,
-        unused_variables,
-        unreachable_pub
-    )
-)]
-
 #[cfg(feature = "cli")]
 pub mod cli;
 #[cfg(feature = "client")]
 pub mod client;
-#[cfg(any(feature = "rpc", feature = "serf"))]
+#[cfg(any(feature = "reactor", feature = "serf"))]
 pub mod cluster;
 #[cfg(feature = "dns")]
 pub mod dns;
-#[cfg(feature = "gossip")]
+#[cfg(feature = "serf")]
 pub mod gossip;
 #[cfg(feature = "http")]
 pub mod http;
 #[cfg(feature = "mdns")]
 pub mod mdns;
 pub mod model;
-#[cfg(feature = "gossip")]
+#[cfg(feature = "serf")]
 mod name_map;
-#[cfg(feature = "rpc")]
+#[cfg(feature = "reactor")]
 pub mod node;
 #[cfg(feature = "reactor")]
 pub mod reactor;
-#[cfg(feature = "rpc")]
+#[cfg(feature = "reactor")]
 pub mod rpc;
 #[cfg(feature = "serf")]
 pub mod serf;
 #[cfg(feature = "serf")]
 mod why;
-#[cfg(any(feature = "client", feature = "rpc"))]
+#[cfg(any(feature = "client", feature = "reactor"))]
 pub use util::secret;
 pub use util::{address, log_ring};
 
-// Internal modules. The unstable `internals` feature exposes them to tests, benches and fuzz targets. It also allows struct
-// literals for configuration types that are otherwise `#[non_exhaustive]`.
-#[cfg(all(feature = "agent", feature = "internals"))]
+// Internal modules, which are public only for tests, benchmarks and fuzz targets. They can change without notice.
+#[cfg(feature = "cli")]
+#[doc(hidden)]
 pub mod agent;
-#[cfg(all(feature = "agent", not(feature = "internals")))]
-mod agent;
-#[cfg(all(feature = "bench", feature = "internals"))]
+#[cfg(feature = "bench")]
+#[doc(hidden)]
 pub mod bench;
-#[cfg(all(feature = "bench", not(feature = "internals")))]
-mod bench;
-#[cfg(all(feature = "rpc", feature = "internals"))]
+#[cfg(feature = "reactor")]
+#[doc(hidden)]
 pub mod sessions;
-#[cfg(all(feature = "rpc", not(feature = "internals")))]
-mod sessions;
-#[cfg(feature = "internals")]
+#[doc(hidden)]
 pub mod util;
-#[cfg(not(feature = "internals"))]
-mod util;
-#[cfg(feature = "internals")]
+#[doc(hidden)]
 pub mod wire;
-#[cfg(not(feature = "internals"))]
-mod wire;
-
-// Test code that is shared with other crates refers to this crate by name.
-#[cfg(test)]
-extern crate self as serfling;
-#[cfg(test)]
-#[path = "../examples/embed/fleet.rs"]
-mod fleet;
-#[cfg(test)]
-#[path = "../tests/common/lone.rs"]
-mod lone;
 
 /// Runs the examples in the embedding guide as doctests.
 #[cfg(doctest)]

@@ -53,12 +53,11 @@ pub(crate) enum Wrapping {
 
 impl Wrapping {
     pub(crate) fn envelope(self) -> EnvelopeConfig {
-        EnvelopeConfig {
-            keyring: matches!(self, Self::Encrypted)
-                .then(|| Keyring::new(Key::new(&[7; 32]).unwrap())),
-            compress: matches!(self, Self::Compressed),
-            ..EnvelopeConfig::default()
-        }
+        let mut config = EnvelopeConfig::default();
+        config.keyring =
+            matches!(self, Self::Encrypted).then(|| Keyring::new(Key::new(&[7; 32]).unwrap()));
+        config.compress = matches!(self, Self::Compressed);
+        config
     }
 }
 

@@ -300,10 +300,11 @@ pub(crate) const ROWS: &[Row] = &[
             }
             ring
         };
-        let envelope = |keyring| EnvelopeConfig {
-            keyring: Some(keyring),
-            compress: false,
-            ..EnvelopeConfig::default()
+        let envelope = |keyring| {
+            let mut config = EnvelopeConfig::default();
+            config.keyring = Some(keyring);
+            config.compress = false;
+            config
         };
         let mut serf = gossip::serf(envelope(ring(1, n as u32)));
         let other = Envelope::new(envelope(ring(1 << 20, 1)));
@@ -367,10 +368,9 @@ fn sealed(envelope: &Envelope, messages: &[Vec<u8>]) -> Vec<Vec<u8>> {
 }
 
 fn packets(messages: impl Iterator<Item = Vec<u8>>) -> Vec<Vec<u8>> {
-    let envelope = Envelope::new(EnvelopeConfig {
-        compress: false,
-        ..EnvelopeConfig::default()
-    });
+    let mut config = EnvelopeConfig::default();
+    config.compress = false;
+    let envelope = Envelope::new(config);
     let messages: Vec<_> = messages.collect();
     let packets = messages.chunks(PER_PACKET);
     packets

@@ -318,10 +318,8 @@ pub(crate) fn serf_node(members: usize) -> (Node<Serf>, Instant) {
 pub(crate) fn serf_node_with_log(members: usize) -> (Node<Serf>, Instant, Arc<LogRing>) {
     let mut serf = gossip::serf(EnvelopeConfig::default());
     if members > 1 {
-        let plain = EnvelopeConfig {
-            compress: false,
-            ..EnvelopeConfig::default()
-        };
+        let mut plain = EnvelopeConfig::default();
+        plain.compress = false;
         gossip::merge(&mut serf, 0, &gossip::sealed(plain, members as u32));
     }
     let now = gossip::now();

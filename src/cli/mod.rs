@@ -31,10 +31,8 @@ mod texts;
 mod top;
 mod why;
 
-#[cfg(feature = "internals")]
+#[doc(hidden)]
 pub use spec::{CommandSpec, FlagSpec, Words};
-#[cfg(not(feature = "internals"))]
-use spec::{CommandSpec, FlagSpec, Words};
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -155,13 +153,13 @@ const OTHER_WORDS: &[(&[&str], &[&str])] = &[
 ];
 
 /// Every command, ordered by name, for tests.
-#[cfg(feature = "internals")]
+#[doc(hidden)]
 pub fn commands() -> impl Iterator<Item = &'static CommandSpec> {
     COMMANDS.iter()
 }
 
 /// The definition of the binary itself, for tests.
-#[cfg(feature = "internals")]
+#[doc(hidden)]
 pub fn program() -> Option<&'static CommandSpec> {
     spec::DEFINITIONS.first()
 }

@@ -98,7 +98,7 @@ impl StreamEvent {
 
 /// A reply to a query that this client sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[cfg_attr(not(feature = "internals"), non_exhaustive)]
+#[non_exhaustive]
 pub enum QueryReply {
     /// A node has acknowledged the query.
     Ack {

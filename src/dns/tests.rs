@@ -6,7 +6,7 @@ use simple_dns::rdata::{OPT, RData};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QTYPE, Question, RCODE, TYPE};
 
 use super::{Dns, Source};
-use crate::fleet::Fleet;
+use crate::cluster::testing::Fleet;
 use crate::model::{Member, MemberStatus, Tags};
 
 fn member(name: &str, addr: &str, tags: &[(&str, &str)]) -> Member {

@@ -15,7 +15,7 @@ use crate::model::{
 
 /// Limits on unverified nodes, which have never acked a ping from this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[cfg_attr(not(feature = "internals"), non_exhaustive)]
+#[non_exhaustive]
 pub struct UnverifiedLimits {
     /// Maximum number of unverified nodes. This must exceed the cluster size, because most members are unverified right after a
     /// join.

@@ -38,7 +38,7 @@ const BROADCAST_RATES: RangeInclusive<usize> = 1024..=1024 * 1024 * 1024;
 /// | `reconnect_interval` | 30s | 60s | 30s | 300s | 30s |
 /// | `broadcast_rate` | 8388608 | 1048576 | 8388608 | 1048576 | 8388608 |
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[cfg_attr(not(feature = "internals"), non_exhaustive)]
+#[non_exhaustive]
 pub struct Timing {
     /// Time between probes. Each probes one node.
     pub probe_interval: Duration,

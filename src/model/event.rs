@@ -9,7 +9,7 @@ use super::member::Member;
 
 /// An event for streams and event handlers.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-#[cfg_attr(not(feature = "internals"), non_exhaustive)]
+#[non_exhaustive]
 pub enum Event {
     /// Members joined, left, failed or changed.
     Member(MemberEvent),
@@ -127,7 +127,7 @@ pub struct QueryEvent {
 
 /// A query to send to the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[cfg_attr(not(feature = "internals"), non_exhaustive)]
+#[non_exhaustive]
 pub struct QueryRequest {
     /// The name.
     pub name: String,

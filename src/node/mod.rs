@@ -11,24 +11,16 @@
 //! [`poll_timeout`](Node::poll_timeout) allows. [`unmoved`](Node::unmoved) checks this invariant before each wait and identifies
 //! any output that was missed.
 
-#[cfg(feature = "reactor")]
 mod exit;
-#[cfg(all(unix, feature = "reactor", feature = "serf"))]
+#[cfg(all(unix, feature = "serf"))]
 pub(crate) mod files;
-#[cfg(feature = "reactor")]
 mod handle;
-#[cfg(feature = "reactor")]
 mod keeper;
-#[cfg(feature = "reactor")]
 mod server;
 
-#[cfg(feature = "reactor")]
 pub use exit::{END_SIGNALS, Exit, RunError};
-#[cfg(feature = "reactor")]
 pub use handle::{Handle, HandleError, Reply};
-#[cfg(feature = "reactor")]
 pub(crate) use server::exposure;
-#[cfg(feature = "reactor")]
 pub use server::{Server, ServerError};
 
 use std::collections::VecDeque;
@@ -73,7 +65,7 @@ pub enum NodeEvent {
     /// A local IP address was added or removed. Reported only after [`watch_addresses`](Server::watch_addresses).
     AddressesChanged,
     /// An event from a child process, identified by the number in its [`ChildSpec`](crate::reactor::ChildSpec).
-    #[cfg(all(unix, feature = "reactor"))]
+    #[cfg(unix)]
     Child(u64, crate::reactor::ChildEvent),
     /// A multicast DNS packet arrived.
     #[cfg(feature = "mdns")]
@@ -134,7 +126,7 @@ pub struct Node<C> {
 impl<C: Cluster> Node<C> {
     /// Creates a node and dispatches any outputs that the cluster already has.
     pub fn new(now: Instant, cluster: C, mut sessions: Sessions) -> Self {
-        #[cfg(all(unix, feature = "reactor"))]
+        #[cfg(unix)]
         {
             sessions.owner.resident_bytes = Some(crate::reactor::resident_bytes);
         }
@@ -662,8 +654,8 @@ fn log_failed_addresses(output: &mut Output) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lone::{lone_config, lone_node};
     use crate::model::QueryId;
+    use crate::serf::testing::{lone_config, lone_node};
 
     #[test]
     fn unpolled_events_are_bounded_and_drops_are_reported() {

@@ -141,7 +141,7 @@ const NAMED_MAX: usize = 16;
 const PRIVILEGED_BELOW: u16 = 1024;
 
 /// Explains a failure to bind the gossip port, including whether UDP, TCP or both are affected.
-#[cfg(feature = "agent")]
+#[cfg(feature = "cli")]
 pub(crate) fn cause_for_both(addr: SocketAddr, error: &io::Error) -> String {
     let taken = match (udp_socket(addr).is_err(), tcp_listener(addr).is_err()) {
         (true, false) => "UDP port",
@@ -186,7 +186,7 @@ fn cause_for(port: u16, taken: &str, error: &io::Error) -> String {
         Some(Errno::ACCESS) if port < PRIVILEGED_BELOW => {
             "ports below 1024 require root or the CAP_NET_BIND_SERVICE capability".to_owned()
         }
-        #[cfg(feature = "agent")]
+        #[cfg(feature = "cli")]
         Some(Errno::ADDRNOTAVAIL) => format!("this host has {}", local_addresses()),
         Some(Errno::AFNOSUPPORT) => "this system does not support that IP version".to_owned(),
         _ => return words(error),
@@ -204,7 +204,7 @@ pub(crate) fn words(error: &io::Error) -> String {
 }
 
 /// Lists the local addresses and their interfaces for an error message.
-#[cfg(feature = "agent")]
+#[cfg(feature = "cli")]
 pub(crate) fn local_addresses() -> String {
     let all = match if_addrs::get_if_addrs() {
         Ok(all) => all,

@@ -8,9 +8,9 @@
 //! remains when its time slice ends. On Unix, a short read or write also implies that the next call would block
 //! (`socket::SHORT_IO_MEANS_BLOCKED`).
 
-#[cfg(all(feature = "agent", not(unix)))]
+#[cfg(all(feature = "cli", not(unix)))]
 compile_error!(
-    "the agent requires Unix; on other platforms, set default-features = false and enable client, rpc, gossip, serf and reactor"
+    "the agent requires Unix; on other platforms, set default-features = false and enable client, serf and reactor"
 );
 
 pub(crate) mod bind;
@@ -51,7 +51,7 @@ pub(crate) use windows::Signals;
 ///
 /// # Panics
 /// The generator panics if the operating system cannot supply randomness, because continuing would be insecure.
-#[cfg(feature = "gossip")]
+#[cfg(feature = "serf")]
 pub fn system_random() -> impl rand::CryptoRng + Copy + Send + Sync + 'static {
     rand::rand_core::UnwrapErr(rand::rngs::SysRng)
 }

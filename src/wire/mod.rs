@@ -2,8 +2,8 @@
 
 #[cfg(any(feature = "dns", feature = "mdns"))]
 pub(crate) mod dns;
-#[cfg(feature = "rpc")]
+#[cfg(feature = "reactor")]
 pub(crate) mod encode;
 // Public for tests, benches and fuzzing.
-#[cfg(any(feature = "client", feature = "rpc"))]
+#[cfg(any(feature = "client", feature = "reactor"))]
 pub mod rpc;

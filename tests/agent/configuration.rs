@@ -369,11 +369,9 @@ fn low_soft_fd_limit_applies_to_handlers_but_not_clients() {
         assert_eq!(client.stat("serf", "members"), 1);
     }
     let mut client = agent.connect();
-    let query = QueryRequest {
-        name: "limit".into(),
-        timeout: Some(crate::common::PATIENCE),
-        ..QueryRequest::default()
-    };
+    let mut query = QueryRequest::default();
+    query.name = "limit".into();
+    query.timeout = Some(crate::common::PATIENCE);
     let replies = client.query(&query).unwrap();
     let reply = client
         .next(&replies, Some(crate::common::PATIENCE))

@@ -21,13 +21,11 @@ fn read(path: &Path) -> String {
 
 /// Sends a query.
 fn ask(client: &mut Client, name: &str, payload: &[u8]) -> Subscription<QueryReply> {
-    let request = QueryRequest {
-        name: name.into(),
-        payload: Some(payload.to_vec()),
-        // A handler may take long to start on a busy machine.
-        timeout: Some(Duration::from_secs(6)),
-        ..QueryRequest::default()
-    };
+    let mut request = QueryRequest::default();
+    request.name = name.into();
+    request.payload = Some(payload.to_vec());
+    // A handler may take long to start on a busy machine.
+    request.timeout = Some(Duration::from_secs(6));
     client.query(&request).unwrap()
 }
 

@@ -132,12 +132,10 @@ fn handler_response_reaches_client_promptly() {
     let quiet = Quiet::start(&["-event-handler=query:x=echo hi"], None, Fifo::new());
     let mut client = quiet.connect();
     promptly("an answer", || {
-        let request = QueryRequest {
-            name: "x".into(),
-            // The deadline is too far away to provide the wakeup.
-            timeout: Some(Duration::from_secs(60)),
-            ..QueryRequest::default()
-        };
+        let mut request = QueryRequest::default();
+        request.name = "x".into();
+        // The deadline is too far away to provide the wakeup.
+        request.timeout = Some(Duration::from_secs(60));
         let begin = Instant::now();
         let query = client.query(&request).unwrap();
         let reply = client.next(&query, Some(2 * PATIENCE)).unwrap();

@@ -265,11 +265,10 @@ pub(crate) fn envelope(encrypted: bool) -> Envelope {
         let key = decode_base64(KEY).unwrap();
         Keyring::new(Key::new(&key).unwrap())
     });
-    Envelope::new(EnvelopeConfig {
-        keyring,
-        compress: false,
-        ..EnvelopeConfig::default()
-    })
+    let mut config = EnvelopeConfig::default();
+    config.keyring = keyring;
+    config.compress = false;
+    Envelope::new(config)
 }
 
 fn rng() -> StdRng {

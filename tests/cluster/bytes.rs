@@ -152,15 +152,13 @@ fn non_utf8_query_and_responder_names_round_trip() {
         let asked = held(b"what\xff");
         let stream = nodes[1].stream("query");
         // The name and tag filters match only the node with the non-UTF-8 name.
-        let request = QueryRequest {
-            name: asked.clone(),
-            payload: Some(b"\xfe".to_vec()),
-            filter_nodes: vec![held(NAME)],
-            filter_tags: vec![(held(b"k\xfe"), "^v.$".to_owned())],
-            request_ack: true,
-            timeout: Some(PATIENCE),
-            ..QueryRequest::default()
-        };
+        let mut request = QueryRequest::default();
+        request.name = asked.clone();
+        request.payload = Some(b"\xfe".to_vec());
+        request.filter_nodes = vec![held(NAME)];
+        request.filter_tags = vec![(held(b"k\xfe"), "^v.$".to_owned())];
+        request.request_ack = true;
+        request.timeout = Some(PATIENCE);
         let replies = nodes[0].client.query(&request).unwrap();
         let deadline = Instant::now() + PATIENCE;
         let (mut acked, mut answer) = (false, None);

@@ -122,15 +122,13 @@ fn queries_work_between_serf_and_serfling() {
     let streams: Vec<_> = nodes.iter_mut().map(|node| node.stream("query")).collect();
     // Run the queries concurrently, because each stays open until its timeout.
     let asked = [(0, 0), (1, 0), (0, 2), (1, 2)].map(|(asker, relay_factor)| {
-        let request = QueryRequest {
-            name: format!("load-{asker}-{relay_factor}"),
-            payload: Some(vec![7, 0, 255]),
-            request_ack: true,
-            relay_factor,
-            timeout: Some(Duration::from_secs(10)),
-            filter_tags: vec![("role".into(), "^we.$".into())],
-            ..QueryRequest::default()
-        };
+        let mut request = QueryRequest::default();
+        request.name = format!("load-{asker}-{relay_factor}");
+        request.payload = Some(vec![7, 0, 255]);
+        request.request_ack = true;
+        request.relay_factor = relay_factor;
+        request.timeout = Some(Duration::from_secs(10));
+        request.filter_tags = vec![("role".into(), "^we.$".into())];
         let answers = nodes[asker].client.query(&request).unwrap();
         (asker, request.name, answers)
     });
@@ -185,13 +183,11 @@ fn query_completes_early_once_all_members_respond() {
     let others = others.map(|(kind, name)| Node::joining(kind, name, &asker, &arguments));
     let mut nodes: Vec<Node> = [asker].into_iter().chain(others).collect();
     wait_for_agreement(&mut nodes, 3);
-    let request = QueryRequest {
-        name: "load".into(),
-        request_ack: true,
-        // Longer than the test waits.
-        timeout: Some(Duration::from_secs(600)),
-        ..QueryRequest::default()
-    };
+    let mut request = QueryRequest::default();
+    request.name = "load".into();
+    request.request_ack = true;
+    // Longer than the test waits.
+    request.timeout = Some(Duration::from_secs(600));
     let client = &mut nodes[0].client;
     let answers = client.query(&request).unwrap();
     let replies = replies(client, &answers);
@@ -224,15 +220,13 @@ fn query_filters_select_nodes() {
             ),
             (vec![], vec![("nope".to_owned(), "x".to_owned())], vec![]),
         ] {
-            let request = QueryRequest {
-                name: "who".into(),
-                payload: Some(Vec::new()),
-                request_ack: true,
-                filter_nodes,
-                filter_tags,
-                timeout: Some(Duration::from_secs(8)),
-                ..QueryRequest::default()
-            };
+            let mut request = QueryRequest::default();
+            request.name = "who".into();
+            request.payload = Some(Vec::new());
+            request.request_ack = true;
+            request.filter_nodes = filter_nodes;
+            request.filter_tags = filter_tags;
+            request.timeout = Some(Duration::from_secs(8));
             let answers = node.client.query(&request).unwrap();
             asked.push((at, request, answers, expected));
         }

@@ -38,11 +38,10 @@ impl Scenario {
 
     fn envelope(&self) -> Envelope {
         let key = |text| Key::new(&decode_base64(text).expect("base64")).expect("a key");
-        Envelope::new(EnvelopeConfig {
-            compress: self.compress,
-            keyring: self.key.map(|text| Keyring::new(key(text))),
-            ..EnvelopeConfig::default()
-        })
+        let mut config = EnvelopeConfig::default();
+        config.compress = self.compress;
+        config.keyring = self.key.map(|text| Keyring::new(key(text)));
+        Envelope::new(config)
     }
 
     /// The lines of a recording: `packet` or `stream`, and the bytes.

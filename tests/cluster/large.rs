@@ -49,13 +49,11 @@ fn large_events_and_queries_reach_every_node_within_seconds() {
         .client
         .user_event("large", &payload, false)
         .unwrap();
-    let request = QueryRequest {
-        name: "large".to_owned(),
-        payload: Some(vec![8; 30_000]),
-        request_ack: true,
-        timeout: Some(Duration::from_secs(15)),
-        ..QueryRequest::default()
-    };
+    let mut request = QueryRequest::default();
+    request.name = "large".to_owned();
+    request.payload = Some(vec![8; 30_000]);
+    request.request_ack = true;
+    request.timeout = Some(Duration::from_secs(15));
     let replies = nodes[0].client.query(&request).unwrap();
     for (node, stream) in nodes.iter_mut().zip(&streams) {
         let (mut event, mut query) = (0, 0);
@@ -97,11 +95,9 @@ fn large_events_and_queries_reach_every_node_within_seconds() {
 fn a_query_above_the_limits_of_all_nodes_is_an_error() {
     let agent = Agent::start_with(Serfling, &[], Some(LIMITS));
     let mut client = agent.connect();
-    let request = QueryRequest {
-        name: "huge".to_owned(),
-        payload: Some(vec![8; 70_000]),
-        ..QueryRequest::default()
-    };
+    let mut request = QueryRequest::default();
+    request.name = "huge".to_owned();
+    request.payload = Some(vec![8; 70_000]);
     let error = client.query(&request).unwrap_err().to_string();
     assert!(
         error.contains("query exceeds limit of 65507 bytes"),

@@ -27,10 +27,9 @@ const SECOND: [u8; 16] = [2; 16];
 
 /// The envelope that produces the ciphertext that an attacker would have captured.
 fn envelope() -> Envelope {
-    Envelope::new(EnvelopeConfig {
-        keyring: Some(Keyring::new(Key::new(&KEY).unwrap())),
-        ..EnvelopeConfig::default()
-    })
+    let mut config = EnvelopeConfig::default();
+    config.keyring = Some(Keyring::new(Key::new(&KEY).unwrap()));
+    Envelope::new(config)
 }
 
 fn seal_stream(speaker: StreamEnd, message: &[u8]) -> Vec<u8> {

@@ -77,10 +77,8 @@ fn events_queries_and_members(name: &str) {
             .collect::<Vec<_>>()
     };
     assert_eq!(names(&mut client), ["host", "truck-1"]);
-    let load = QueryRequest {
-        name: "load".into(),
-        ..QueryRequest::default()
-    };
+    let mut load = QueryRequest::default();
+    load.name = "load".into();
     let answers = client.query(&load).unwrap();
     let answers: Vec<_> = client.records(&answers).map(Result::unwrap).collect();
     let answer = QueryReply::Response {

@@ -158,11 +158,9 @@ fn a_query_is_answered_from_another_thread() {
         }
     });
     let mut client = connect(&address);
-    let request = QueryRequest {
-        name: "answer".into(),
-        timeout: Some(FAR),
-        ..QueryRequest::default()
-    };
+    let mut request = QueryRequest::default();
+    request.name = "answer".into();
+    request.timeout = Some(FAR);
     let replies = client.query(&request).unwrap();
     let reply = client.next(&replies, Some(FAR / 2)).unwrap();
     assert!(format!("{reply:?}").contains("Response"), "{reply:?}");

@@ -75,13 +75,11 @@ fn await_line(told: &Receiver<String>, wanted: &str) {
 
 /// Sends a query to the meter and returns the number of responses.
 fn ask(client: &mut Client, payload: &[u8], timeout: Duration) -> usize {
-    let request = QueryRequest {
-        name: "temperature".into(),
-        payload: Some(payload.to_vec()),
-        filter_nodes: vec!["meter".into()],
-        timeout: Some(timeout),
-        ..QueryRequest::default()
-    };
+    let mut request = QueryRequest::default();
+    request.name = "temperature".into();
+    request.payload = Some(payload.to_vec());
+    request.filter_nodes = vec!["meter".into()];
+    request.timeout = Some(timeout);
     let answers = client.query(&request).unwrap();
     let mut replies = replies(client, &answers);
     assert_eq!(replies.pop(), Some(QueryReply::Done));
@@ -347,10 +345,11 @@ fn large_custom_backend_is_served_despite_junk_input() {
     pester(address.to_string().parse().unwrap());
     let mut client = Client::connect(&Options::new(address)).unwrap();
     assert_eq!(client.members().unwrap().len(), 10_001);
-    let load = |timeout| QueryRequest {
-        name: "load".into(),
-        timeout: Some(timeout),
-        ..QueryRequest::default()
+    let load = |timeout| {
+        let mut request = QueryRequest::default();
+        request.name = "load".into();
+        request.timeout = Some(timeout);
+        request
     };
     // The response to the first query may miss its deadline.
     for (timeout, answers) in [(Duration::from_nanos(1), 0..=1), (PATIENCE, 1..=1)] {

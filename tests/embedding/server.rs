@@ -62,12 +62,10 @@ fn client_multiplexes_subscriptions_and_requests() {
     let mut answerer = connect(&address);
     let queries = answerer.stream("query:load").unwrap();
     let events = asker.stream("user").unwrap();
-    let request = QueryRequest {
-        name: "load".into(),
-        request_ack: true,
-        timeout: Some(Duration::from_secs(3)),
-        ..QueryRequest::default()
-    };
+    let mut request = QueryRequest::default();
+    request.name = "load".into();
+    request.request_ack = true;
+    request.timeout = Some(Duration::from_secs(3));
     let replies = asker.query(&request).unwrap();
     for number in 0..10 {
         asker.user_event("e", &[number], false).unwrap();

@@ -164,11 +164,9 @@ fn router_dispatches_to_handler_named_after_event() {
         }
         wait_for("the event", || read(&seen).lines().count() >= 2);
         assert_eq!(read(&seen), "join n1\nuser v1\n");
-        let request = QueryRequest {
-            name: "uptime".into(),
-            timeout: Some(Duration::from_secs(15)),
-            ..QueryRequest::default()
-        };
+        let mut request = QueryRequest::default();
+        request.name = "uptime".into();
+        request.timeout = Some(Duration::from_secs(15));
         let answers = client.query(&request).unwrap();
         let answer = client
             .next(&answers, Some(crate::common::PATIENCE))

@@ -147,12 +147,10 @@ fn query_overload_is_rejected_and_every_accepted_query_is_acknowledged() {
     // Five nodes sustain 1,500 queries per second; twenty do not.
     for (seed, count, expected) in [(8, 5, 1500..=1500), (9, 20, 1000..=1200)] {
         let mut world = settled(seed, count);
-        let request = QueryRequest {
-            name: "load".into(),
-            request_ack: true,
-            timeout: Some(SECOND / 2),
-            ..QueryRequest::default()
-        };
+        let mut request = QueryRequest::default();
+        request.name = "load".into();
+        request.request_ack = true;
+        request.timeout = Some(SECOND / 2);
         let mut accepted = [0; 4];
         for accepted in &mut accepted {
             for _ in 0..1500 {
@@ -175,11 +173,9 @@ fn query_overload_is_rejected_and_every_accepted_query_is_acknowledged() {
 fn query_is_not_gossiped_after_its_timeout() {
     let mut world = settled(10, 5);
     world.network.put(1, 2);
-    let request = QueryRequest {
-        name: "load".into(),
-        timeout: Some(10 * MILLISECOND),
-        ..QueryRequest::default()
-    };
+    let mut request = QueryRequest::default();
+    request.name = "load".into();
+    request.timeout = Some(10 * MILLISECOND);
     world.with(0, |serf, now| serf.query(now, request)).unwrap();
     world.run(50 * MILLISECOND);
     world.network.heal();
@@ -194,11 +190,9 @@ fn query_that_expires_while_a_node_is_paused_is_not_delivered_there() {
     let mut world = settled(11, 5);
     world.pause(1);
     for (name, seconds) in [("expired", 1), ("valid", 30)] {
-        let request = QueryRequest {
-            name: name.into(),
-            timeout: Some(seconds * SECOND),
-            ..QueryRequest::default()
-        };
+        let mut request = QueryRequest::default();
+        request.name = name.into();
+        request.timeout = Some(seconds * SECOND);
         world.with(0, |serf, now| serf.query(now, request)).unwrap();
     }
     world.run(3 * SECOND);

@@ -31,10 +31,8 @@ fn tell(world: &mut World, node: usize, name: &str) {
     world.with(node, |serf, now| {
         serf.user_event(now, name, b"", false).unwrap();
         let name = name.to_owned();
-        let request = QueryRequest {
-            name,
-            ..QueryRequest::default()
-        };
+        let mut request = QueryRequest::default();
+        request.name = name;
         serf.query(now, request).unwrap();
     });
 }

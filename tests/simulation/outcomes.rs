@@ -34,12 +34,10 @@ fn cluster(seed: u64, count: usize) -> World {
 }
 
 fn send(world: &mut World, request_outcomes: bool) -> QueryId {
-    let request = QueryRequest {
-        request_ack: true,
-        request_outcomes,
-        timeout: Some(15 * SECOND),
-        ..QueryRequest::new("deploy")
-    };
+    let mut request = QueryRequest::new("deploy");
+    request.request_ack = true;
+    request.request_outcomes = request_outcomes;
+    request.timeout = Some(15 * SECOND);
     world.with(0, |serf, now| serf.query(now, request)).unwrap()
 }
 

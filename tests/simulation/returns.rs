@@ -228,10 +228,8 @@ fn node_without_snapshot_ignores_old_events_and_queries() {
     let tell = |world: &mut World, name: &str| {
         world.with(0, |serf, now| {
             serf.user_event(now, name, b"", false).unwrap();
-            let query = QueryRequest {
-                name: name.to_owned(),
-                ..QueryRequest::default()
-            };
+            let mut query = QueryRequest::default();
+            query.name = name.to_owned();
             serf.query(now, query).unwrap();
         });
         world.run(3 * SECOND);

@@ -32,10 +32,8 @@ const TICK: Duration = Duration::from_millis(100);
 /// Number of attacked nodes. A majority must ack each query despite packet loss.
 const NODES: usize = 5;
 /// Low limits, so that the attacks reach them.
-const UNVERIFIED: UnverifiedLimits = UnverifiedLimits {
-    count: 64,
-    bytes: 256 * 1024,
-};
+const UNVERIFIED_MAX: usize = 64;
+const UNVERIFIED_BYTES_MAX: usize = 256 * 1024;
 const RECEIVED_MAX: usize = 64;
 const ASKED_MAX: usize = 64;
 /// Maximum number of attack messages per tick. The nodes rebroadcast many of them, as gossip capacity allows.
@@ -106,10 +104,8 @@ impl Siege {
         let kinds = [Kind::Stranger, Kind::Insider, Kind::Liar, Kind::Client];
         let kind = kinds[(options.seed % 4) as usize];
         let encrypted = kind == Kind::Stranger || rng.random();
-        let envelope = EnvelopeConfig {
-            keyring: encrypted.then(|| Keyring::new(Key::new(&[7; 16]).expect("a key"))),
-            ..EnvelopeConfig::default()
-        };
+        let mut envelope = EnvelopeConfig::default();
+        envelope.keyring = encrypted.then(|| Keyring::new(Key::new(&[7; 16]).expect("a key")));
         let mut world = World::new(options.seed);
         world.network.encrypted = encrypted;
         Self {
@@ -133,7 +129,8 @@ impl Siege {
         for node in 0..NODES {
             let mut config = self.world.config(node);
             config.gossip.envelope = self.attacker.envelope_config();
-            config.gossip.unverified = UNVERIFIED;
+            config.gossip.unverified.count = UNVERIFIED_MAX;
+            config.gossip.unverified.bytes = UNVERIFIED_BYTES_MAX;
             config.received_queries_max = RECEIVED_MAX;
             let mut rpc = rpc::Config::default();
             rpc.outbox_bytes_max = 128 * 1024;
@@ -211,12 +208,10 @@ impl Siege {
     /// A bystander sends a query and lists the keys.
     fn ask(&mut self) {
         let node = self.rng.random_range(1..NODES);
-        let request = QueryRequest {
-            name: "bystander".to_owned(),
-            request_ack: true,
-            timeout: Some(2 * SECOND),
-            ..QueryRequest::default()
-        };
+        let mut request = QueryRequest::default();
+        request.name = "bystander".to_owned();
+        request.request_ack = true;
+        request.timeout = Some(2 * SECOND);
         let query = self.world.with(node, |serf, now| serf.query(now, request));
         self.asked = Some((node, query.expect("it is small"), BTreeSet::new()));
         self.asked_times += 1;
@@ -321,11 +316,11 @@ impl Siege {
         let (held, clients) = (serf.gauges(), rpc.gauges());
         let unverified = serf.gossip().unverified();
         assert!(
-            unverified <= UNVERIFIED.count,
+            unverified <= UNVERIFIED_MAX,
             "n{node} knows {unverified} unverified nodes"
         );
         assert!(
-            held.gossip.nodes <= UNVERIFIED.count + NODES + 1,
+            held.gossip.nodes <= UNVERIFIED_MAX + NODES + 1,
             "n{node}: {held:?}"
         );
         let queries = RECEIVED_MAX + 1024 + ASKED_MAX + 8;

@@ -69,11 +69,9 @@ fn events_and_queries_reach_all_spokes() {
             let event = format!("deploy-{number}");
             let asked = world.with(sender, |serf, now| {
                 serf.user_event(now, &event, b"", false).unwrap();
-                let query = QueryRequest {
-                    name: event.clone(),
-                    request_ack: true,
-                    ..QueryRequest::default()
-                };
+                let mut query = QueryRequest::default();
+                query.name = event.clone();
+                query.request_ack = true;
                 serf.query(now, query)
             });
             asked.unwrap();

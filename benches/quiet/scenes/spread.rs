@@ -36,10 +36,8 @@ impl Query {
 
 impl Scene for Query {
     fn measure(&mut self) -> Vec<Duration> {
-        let request = QueryRequest {
-            name: "x".into(),
-            ..QueryRequest::default()
-        };
+        let mut request = QueryRequest::default();
+        request.name = "x".into();
         let begin = Instant::now();
         self.asked = Some(self.client.query(&request).unwrap());
         let mut took = Vec::new();

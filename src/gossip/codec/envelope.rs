@@ -94,7 +94,7 @@ impl Label {
 
 /// How packets and streams are labeled, compressed and encrypted.
 #[derive(Debug, Clone)]
-#[cfg_attr(not(feature = "internals"), non_exhaustive)]
+#[non_exhaustive]
 pub struct EnvelopeConfig {
     /// The cluster's label.
     pub label: Label,

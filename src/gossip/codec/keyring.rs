@@ -233,7 +233,7 @@ impl Keyring {
     ///
     /// # Errors
     /// [`KeyringFileError`].
-    #[cfg(feature = "agent")]
+    #[cfg(feature = "cli")]
     pub fn from_json(text: &str) -> Result<Self, KeyringFileError> {
         #[derive(serde::Deserialize)]
         struct Seeded {

@@ -535,7 +535,6 @@ impl PushPull {
     }
 
     /// Iterates over the remaining nodes without consuming them.
-    #[cfg(any(test, feature = "internals"))]
     pub fn nodes(&self) -> impl Iterator<Item = Result<Claim<'_>, WireError>> {
         self.nodes_within(usize::MAX)
     }
@@ -590,7 +589,6 @@ fn node_at(bytes: &[u8], range: Range<usize>) -> Option<(Result<Claim<'_>, WireE
 }
 
 /// Appends a push/pull without extensions, as a Serf agent sends it.
-#[cfg(any(test, feature = "internals"))]
 pub fn encode_push_pull<'a>(
     join: bool,
     nodes: impl Iterator<Item = Claim<'a>>,

@@ -1,7 +1,7 @@
 //! Client limits, timeouts and disconnects.
 
 use super::*;
-use crate::fleet::Fleet;
+use crate::cluster::testing::Fleet;
 use crate::http::queries::QueryReplies;
 use crate::http::response::ResponseOptions;
 use crate::model::{Member, RpcFigures};

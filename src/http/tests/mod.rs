@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 
 use super::{Config, HttpServer};
 use crate::cluster::Cluster;
-use crate::lone::{lone_config, lone_node};
 use crate::node::Node;
 use crate::rpc::{self, Sessions};
 use crate::serf::Serf;
+use crate::serf::testing::{lone_config, lone_node};
 use crate::sessions::{Flushed, GatherBuffer, Peer, Service, SessionId};
 use crate::util::log_ring::LogRing;
 

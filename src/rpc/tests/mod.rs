@@ -19,9 +19,9 @@ use serde_json::{Value as Json, json};
 
 use super::{Config, Flushed, GatherBuffer, Peer, Service, SessionId, Sessions};
 use crate::cluster::Cluster;
-use crate::fleet::Fleet;
-use crate::lone::{lone_config, lone_node};
+use crate::cluster::testing::Fleet;
 use crate::node::Node;
+use crate::serf::testing::{lone_config, lone_node};
 use crate::serf::{Serf, SerfConfig};
 use crate::util::log_ring::LogRing;
 

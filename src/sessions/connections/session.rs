@@ -72,7 +72,7 @@ impl fmt::Display for Peer {
 
 /// The protocol that a listener serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[cfg_attr(not(feature = "internals"), non_exhaustive)]
+#[non_exhaustive]
 pub enum Service {
     /// Serf's RPC protocol.
     Rpc,

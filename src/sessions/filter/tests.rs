@@ -1,7 +1,7 @@
 use std::net::Ipv4Addr;
 
 use super::*;
-use crate::fleet::Fleet;
+use crate::cluster::testing::Fleet;
 use crate::wire::rpc::{Pairs, Text};
 
 fn matches(request: &MembersFilteredRequest<'_>) -> bool {

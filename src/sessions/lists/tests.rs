@@ -3,7 +3,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use super::*;
-use crate::fleet::Fleet;
+use crate::cluster::testing::Fleet;
 use crate::rpc::members::write;
 use crate::sessions::{Peer, Service};
 use crate::wire::rpc::{MembersFilteredRequest, MembersResponse, Text, push};

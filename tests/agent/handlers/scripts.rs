@@ -60,12 +60,10 @@ fn start(kind: Kind, shell: &str, files: &[(&str, &str)], handlers: &[&str]) -> 
 
 /// The agent's response to a query, or `None` on timeout.
 fn answer(client: &mut Client, name: &str, timeout: Duration) -> Option<String> {
-    let request = QueryRequest {
-        name: name.into(),
-        payload: Some(b"?".to_vec()),
-        timeout: Some(timeout),
-        ..QueryRequest::default()
-    };
+    let mut request = QueryRequest::default();
+    request.name = name.into();
+    request.payload = Some(b"?".to_vec());
+    request.timeout = Some(timeout);
     let replies = client.query(&request).unwrap();
     loop {
         match client.next(&replies, Some(PATIENCE)).unwrap().unwrap() {

@@ -92,10 +92,7 @@ impl Chaos {
     /// Gives nodes different settings.
     pub(super) fn choose(&self, node: usize, config: &mut SerfConfig) {
         if let Some(keys) = &self.keys {
-            config.gossip.envelope = EnvelopeConfig {
-                keyring: Some(keys.ring().clone()),
-                ..EnvelopeConfig::default()
-            };
+            config.gossip.envelope.keyring = Some(keys.ring().clone());
         }
         config.gossip.envelope.compress = node.is_multiple_of(3);
         config.coalescer = node.is_multiple_of(2).then(Coalescer::default);

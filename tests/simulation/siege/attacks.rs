@@ -30,11 +30,9 @@ pub(super) struct Attacker {
 
 impl Attacker {
     pub(super) fn new(config: EnvelopeConfig, keyless: bool, nodes: usize) -> Self {
-        let outgoing = EnvelopeConfig {
-            keyring: config.keyring.clone().filter(|_| !keyless),
-            compress: false,
-            ..config.clone()
-        };
+        let mut outgoing = config.clone();
+        outgoing.keyring = config.keyring.clone().filter(|_| !keyless);
+        outgoing.compress = false;
         Self {
             outgoing: Envelope::new(outgoing),
             incoming: Envelope::new(config.clone()),
