@@ -170,6 +170,9 @@ fn read_stream(
                 Ok(None) => assert!(reader.held() <= HELD_BYTES_MAX),
                 Err(_) => return None,
             }
+            if let Some(task) = reader.take_task() {
+                reader.handle_task_output(task.run());
+            }
             if !reader.is_busy() {
                 break;
             }

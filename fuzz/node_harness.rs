@@ -20,7 +20,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serfling::cluster::{Cluster, Output};
 use serfling::gossip::internals::{
-    Ack, Claim, EnvelopeConfig, Key, Keyring, Message, NodeState, Ping, Versions, encode_push_pull,
+    Ack, Claim, Key, Keyring, Message, NodeState, Ping, Versions, encode_push_pull,
 };
 use serfling::model::{
     Event, KeyOperation, MemberStatus, NetworkCommand, NetworkEvent, Operation, OperationId,
@@ -494,6 +494,10 @@ impl Scene {
                     let result = Ok(vec![addr(3).ip()]);
                     self.serf
                         .handle_network(now, NetworkEvent::Resolved { request, result });
+                }
+                NetworkCommand::Compute(task) => {
+                    self.serf
+                        .handle_network(now, NetworkEvent::Computed(task.run()));
                 }
                 NetworkCommand::SendPacket { .. }
                 | NetworkCommand::Write { .. }

@@ -146,7 +146,7 @@ pub(crate) fn state(count: u32) -> Vec<u8> {
     message
 }
 
-/// Discards a node's output and closes any stream that it opens. A new node opens one to ask a member about the cluster.
+/// Discards a node's output, runs its tasks, and closes any stream that it opens. A new node opens one to ask a member about the cluster.
 pub(crate) fn drain(serf: &mut Serf, now: Instant) {
     while let Some(command) = serf.poll_network() {
         match command {
@@ -154,6 +154,9 @@ pub(crate) fn drain(serf: &mut Serf, now: Instant) {
             NetworkCommand::Connect { stream, .. } => {
                 let error = None;
                 serf.handle_network(now, NetworkEvent::Ended { stream, error });
+            }
+            NetworkCommand::Compute(task) => {
+                serf.handle_network(now, NetworkEvent::Computed(task.run()));
             }
             _ => {}
         }

@@ -11,6 +11,7 @@ mod network;
 mod operation;
 mod query_outcome;
 mod tags;
+mod task;
 mod wrong_port;
 
 use std::fmt::Debug;
@@ -38,6 +39,7 @@ pub use operation::{
 };
 pub use query_outcome::{OutcomeStatus, QueryOutcome};
 pub use tags::{Tags, TagsError};
+pub use task::{Task, TaskOutput};
 pub(crate) use wrong_port::{NO_HTTP, is_http, no_rpc};
 
 // Validation of configurations supplied by applications. Each error identifies the offending field.

@@ -6,6 +6,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
+use super::task::{Task, TaskOutput};
 use crate::util::address::{AddrError, AddrParts};
 
 /// Identifies a byte stream between this node and another.
@@ -74,6 +75,9 @@ pub enum NetworkCommand {
         /// The stream.
         stream: StreamId,
     },
+    /// [Run](Task::run) a task, preferably on another thread, and report the output as [`NetworkEvent::Computed`]. The cluster
+    /// issues one task at a time.
+    Compute(Task),
 }
 
 /// An event from the network driver.
@@ -131,6 +135,8 @@ pub enum NetworkEvent<'a> {
         /// A human-readable error, or `None` if the stream closed normally.
         error: Option<String>,
     },
+    /// The task of the last [`NetworkCommand::Compute`] has completed.
+    Computed(TaskOutput),
 }
 
 // Networks in CIDR notation.

@@ -1,4 +1,4 @@
-//! Helper threads for blocking operations, such as name resolution and file writes.
+//! Helper threads for blocking operations, such as name resolution, file writes and the encryption of large streams.
 //!
 //! The threads are stateless: a job owns all the data it needs and hands that data back in its result. Each job runs on its own
 //! short-lived thread. Concurrency is bounded, and excess jobs are queued.
@@ -13,8 +13,8 @@ use std::time::Instant;
 
 use mio::Waker;
 
-/// A blocking job. If no thread can be spawned, the job is called on the event loop with the spawn error and must return
-/// immediately.
+/// A blocking job. If no thread can be spawned, the job is called on the event loop with the spawn error, and must not
+/// wait for I/O.
 type Job<T> = Box<dyn FnOnce(io::Result<()>) -> T + Send>;
 
 /// Runs one kind of blocking job with bounded concurrency.

@@ -16,11 +16,11 @@ use std::time::Instant;
 use mio::net::TcpStream;
 use mio::{Registry, Token, Waker};
 
-use super::helpers::Resolver;
+use super::helpers::{Helpers, Resolver};
 use super::listener::Listener;
 use super::socket::{PacketSocket, Progress, Socket};
 use super::{bind, process};
-use crate::model::{NetworkCommand, NetworkEvent, StreamId};
+use crate::model::{NetworkCommand, NetworkEvent, StreamId, TaskOutput};
 use crate::sessions::Peer;
 use crate::util::work::{Clock, TURN_SLICE};
 
@@ -48,6 +48,8 @@ struct Stream {
 pub(crate) struct Network {
     pub(crate) port: Option<GossipPort>,
     resolver: Resolver,
+    /// Runs the cluster's CPU-bound tasks.
+    worker: Helpers<TaskOutput>,
     first_token: usize,
     streams: HashMap<StreamId, Stream>,
     /// Maps poll tokens to streams. Tokens are not reused until 2^31 streams have been opened.
@@ -61,7 +63,8 @@ impl Network {
     pub(crate) fn new(waker: Arc<Waker>, first_token: usize) -> Self {
         Self {
             port: None,
-            resolver: Resolver::resolver(waker),
+            resolver: Resolver::resolver(Arc::clone(&waker)),
+            worker: Helpers::new("worker", 1, Some(waker)),
             first_token,
             streams: HashMap::new(),
             tokens: HashMap::new(),
@@ -133,10 +136,13 @@ impl Network {
         }
     }
 
-    /// Delivers completed name lookups to the cluster.
-    pub(crate) fn take_resolved(&mut self, sink: Sink<'_>) {
+    /// Delivers completed name lookups and tasks to the cluster.
+    pub(crate) fn take_completed(&mut self, sink: Sink<'_>) {
         while let Some((request, result)) = self.resolver.poll() {
             sink(NetworkEvent::Resolved { request, result });
+        }
+        while let Some(output) = self.worker.poll() {
+            sink(NetworkEvent::Computed(output));
         }
     }
 
@@ -149,6 +155,8 @@ impl Network {
     ) {
         match command {
             NetworkCommand::Resolve { request, host } => self.resolver.look_up(request, host),
+            // If no thread can be spawned, the task runs on the event loop, because a stall is better than a failed state sync.
+            NetworkCommand::Compute(task) => self.worker.start(move |_| task.run()),
             NetworkCommand::Connect { stream, to } => {
                 let zone = self.port.as_ref().map_or(0, GossipPort::zone);
                 let connected = TcpStream::connect(bind::with_zone(to, zone))

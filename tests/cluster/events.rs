@@ -160,6 +160,7 @@ fn queries_work_between_serf_and_serfling() {
                     assert_eq!(said.insert(from, payload), None, "answers are told once");
                 }
                 QueryReply::Targets { .. } | QueryReply::Outcome { .. } | QueryReply::Done => {}
+                other => panic!("unexpected reply: {other:?}"),
             }
         }
         acks.sort();

@@ -86,6 +86,7 @@ fn large_events_and_queries_reach_every_node_within_seconds() {
             | None => {
                 panic!("{acks} acknowledgements")
             }
+            other => panic!("unexpected reply: {other:?}"),
         }
     }
     assert_eq!(nodes[0].stat("gossip", "large_messages_failed"), 0);

@@ -13,7 +13,6 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serfling::cluster::{Cluster, Output};
-use serfling::gossip::UnverifiedLimits;
 use serfling::gossip::internals::{EnvelopeConfig, Key, Keyring};
 use serfling::model::{
     Event, KeyOperation, MemberEventKind, MemberStatus, Operation, OperationId, Outcome, QueryId,

@@ -24,7 +24,7 @@ use serfling::agent::program::Command;
 use serfling::cluster::Cluster;
 use serfling::log_ring::LogRing;
 use serfling::model::{
-    MemberStatus, NetworkCommand, NetworkEvent, Operation, OperationId, StreamId,
+    MemberStatus, NetworkCommand, NetworkEvent, Operation, OperationId, StreamId, TaskOutput,
 };
 use serfling::node::{Node as Glue, NodeEvent};
 use serfling::reactor::ChildEvent;
@@ -74,6 +74,7 @@ enum Delivery {
     Ended(StreamId, Option<String>),
     Refused(StreamId),
     Resolved(u64, Result<Vec<IpAddr>, String>),
+    Computed(TaskOutput),
     /// A disk write has completed.
     Written(Result<(), String>),
     /// An event of a child process.
@@ -691,6 +692,7 @@ impl World {
                 self.streams.remove(&(node, stream));
             }
             Delivery::Resolved(request, result) => tell(NetworkEvent::Resolved { request, result }),
+            Delivery::Computed(output) => tell(NetworkEvent::Computed(output)),
             Delivery::Written(result) => process
                 .hub
                 .with_cluster(now, |serf| serf.file_written(now, result)),
@@ -810,6 +812,9 @@ impl World {
                     self.network.delay.1,
                     Delivery::Resolved(request, result),
                 );
+            }
+            NetworkCommand::Compute(task) => {
+                self.deliver(node, self.network.delay.1, Delivery::Computed(task.run()));
             }
             NetworkCommand::Connect { stream, to } => self.connect(node, stream, to),
             NetworkCommand::Write { stream, bytes } => self.write(node, stream, &bytes),

@@ -1,19 +1,19 @@
-//! AES-128, AES-192 and AES-256 primitives: GCM, a CTR keystream, and key fingerprints.
+//! AES-GCM with 128-, 192- or 256-bit keys behind one interface, and key fingerprints.
+
+use std::sync::Arc;
 
 use aes_gcm::aead::inout::InOutBuf;
 use aes_gcm::aes::cipher::consts::{U12, U16};
-use aes_gcm::aes::cipher::{KeyIvInit, StreamCipher};
 use aes_gcm::aes::{Aes128, Aes192, Aes256};
 use aes_gcm::{AeadInOut, AesGcm, KeyInit, Nonce, Tag};
 use base64::Engine as _;
-use ctr::Ctr32BE;
 use zeroize::Zeroizing;
 
 /// AES block size in bytes.
 pub(super) const BLOCK_BYTES: usize = 16;
 
 /// An AES-GCM instance with an expanded key schedule.
-pub(super) trait Cipher {
+pub(super) trait Cipher: Send + Sync {
     /// Encrypts in place and returns the tag. Fails only above 64 GiB.
     fn encrypt(&self, nonce: &Nonce<U12>, extra: &[u8], text: &mut [u8]) -> Option<Tag>;
 
@@ -21,7 +21,7 @@ pub(super) trait Cipher {
     fn decrypt(&self, nonce: &Nonce<U12>, extra: &[u8], text: &mut [u8], tag: &Tag) -> bool;
 }
 
-impl<C: AeadInOut<NonceSize = U12, TagSize = U16>> Cipher for C {
+impl<C: AeadInOut<NonceSize = U12, TagSize = U16> + Send + Sync> Cipher for C {
     fn encrypt(&self, nonce: &Nonce<U12>, extra: &[u8], text: &mut [u8]) -> Option<Tag> {
         let text = InOutBuf::from(text);
         self.encrypt_inout_detached(nonce, extra, text).ok()
@@ -35,23 +35,11 @@ impl<C: AeadInOut<NonceSize = U12, TagSize = U16>> Cipher for C {
 }
 
 /// Creates an AES-GCM instance. Returns `None` unless the key is 16, 24 or 32 bytes long.
-pub(super) fn cipher(key: &[u8]) -> Option<Box<dyn Cipher + Send>> {
+pub(super) fn cipher(key: &[u8]) -> Option<Arc<dyn Cipher>> {
     Some(match key.len() {
-        16 => Box::new(AesGcm::<Aes128, U12>::new_from_slice(key).ok()?),
-        24 => Box::new(AesGcm::<Aes192, U12>::new_from_slice(key).ok()?),
-        _ => Box::new(AesGcm::<Aes256, U12>::new_from_slice(key).ok()?),
-    })
-}
-
-/// Creates an AES-CTR keystream that starts at `counter`. Returns `None` if the key length is invalid.
-pub(super) fn keystream(
-    key: &[u8],
-    counter: [u8; BLOCK_BYTES],
-) -> Option<Box<dyn StreamCipher + Send>> {
-    Some(match key.len() {
-        16 => Box::new(Ctr32BE::<Aes128>::new_from_slices(key, &counter).ok()?),
-        24 => Box::new(Ctr32BE::<Aes192>::new_from_slices(key, &counter).ok()?),
-        _ => Box::new(Ctr32BE::<Aes256>::new_from_slices(key, &counter).ok()?),
+        16 => Arc::new(AesGcm::<Aes128, U12>::new_from_slice(key).ok()?),
+        24 => Arc::new(AesGcm::<Aes192, U12>::new_from_slice(key).ok()?),
+        _ => Arc::new(AesGcm::<Aes256, U12>::new_from_slice(key).ok()?),
     })
 }
 
@@ -64,7 +52,7 @@ pub(super) fn fingerprint(key: &[u8]) -> Option<String> {
     Some(base64::engine::general_purpose::STANDARD.encode(tag?))
 }
 
-/// Overwrites the stack region used for key expansion, because moves leave copies of key material behind.
+/// Overwrites the stack region that a cipher has just used, because moves and register spills leave copies of key material behind.
 #[inline(never)]
 pub(super) fn wipe_stack() {
     Zeroizing::new([0u8; 16 * 1024]);

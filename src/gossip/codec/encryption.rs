@@ -3,26 +3,24 @@
 //! An encrypted payload consists of a version byte, a nonce, the ciphertext and a tag. Current nodes use version 1; nodes of
 //! protocol version 1 send the padded version 0. The caller supplies the associated data.
 //!
-//! [`Ciphers`] encrypts and decrypts in one shot. For the 20 MiB that Serf accepts on a stream, that would take 17 ms, or 1.5 s
-//! on a CPU without AES instructions. An unauthenticated peer could trigger this work once per installed key, so [`Decryption`]
-//! decrypts incrementally.
+//! AES-GCM processes a payload in one call that cannot be interrupted. For the 20 MiB that Serf accepts on a stream, that call
+//! takes over a second on a CPU without AES instructions, and an unauthenticated peer can trigger it once per installed key.
+//! Large payloads are therefore encrypted and decrypted in place by a [`Task`], which the driver runs on a helper thread.
 //!
-//! Source: hashicorp/memberlist, `security.go`; NIST SP 800-38D, sections 6 and 7.
+//! Source: hashicorp/memberlist, `security.go`.
 
 use std::cell::Cell;
 use std::fmt;
 use std::ops::Range;
+use std::sync::Arc;
 
-use aes_gcm::aes::cipher::StreamCipher;
 use aes_gcm::aes::cipher::consts::U12;
 use aes_gcm::{Nonce, Tag};
-use ghash::GHash;
-use ghash::universal_hash::UniversalHash;
 use rand::CryptoRng;
-use subtle::ConstantTimeEq;
 
-use super::cipher::{BLOCK_BYTES, Cipher, cipher, keystream, wipe_stack};
+use super::cipher::{BLOCK_BYTES, Cipher, cipher, wipe_stack};
 use super::keyring::{Key, Keyring};
+use crate::model::Task;
 
 const VERSION_BYTES: usize = 1;
 const NONCE_BYTES: usize = 12;
@@ -133,7 +131,7 @@ impl Payload {
 pub(in crate::gossip) struct Ciphers {
     ring: Keyring,
     /// One cipher per key, in keyring order.
-    ciphers: Vec<Box<dyn Cipher + Send>>,
+    ciphers: Vec<Arc<dyn Cipher>>,
     /// Index of the secondary key that most recently decrypted a payload. During a key rotation, that key is likely to be needed
     /// again.
     last: Cell<usize>,
@@ -178,24 +176,26 @@ impl Ciphers {
         rng: &mut R,
         out: &mut Vec<u8>,
     ) {
-        let mut nonce = Nonce::<U12>::default();
-        rng.fill_bytes(&mut nonce);
-        out.reserve(version.encrypted_len(text.len()));
-        out.push(version as u8);
-        out.extend_from_slice(&nonce);
-        let start = out.len();
-        out.extend_from_slice(text);
-        if version == EncryptionVersion::Padded {
-            let padding = padding(text.len());
-            out.resize(out.len() + padding, padding as u8);
-        }
-        let body = out.get_mut(start..).unwrap_or_default();
-        let primary = self.ciphers.first();
-        match primary.and_then(|primary| primary.encrypt(&nonce, extra, body)) {
-            Some(tag) => out.extend_from_slice(&tag),
-            // The plaintext must never be sent.
-            None => out.truncate(start),
-        }
+        let plaintext = Plaintext::append(version, text, rng, out);
+        plaintext.encrypt(self.ciphers.first(), extra, out);
+    }
+
+    /// Like [`encrypt`](Self::encrypt), but defers the encryption to a task. The task's output is `out` with the payload appended.
+    pub(in crate::gossip) fn encryption_task<R: CryptoRng + ?Sized>(
+        &self,
+        version: EncryptionVersion,
+        extra: Vec<u8>,
+        text: &[u8],
+        rng: &mut R,
+        mut out: Vec<u8>,
+    ) -> Task {
+        let plaintext = Plaintext::append(version, text, rng, &mut out);
+        let primary = self.ciphers.first().cloned();
+        Task::new(out, move |out| {
+            plaintext.encrypt(primary.as_ref(), &extra, out);
+            wipe_stack();
+            true
+        })
     }
 
     /// Decrypts into `out`, which is cleared first, with any key of the ring.
@@ -233,113 +233,112 @@ impl Ciphers {
     }
 }
 
-/// An incremental decryption. Nothing is decrypted until the tag is verified, so each candidate key first hashes the whole
-/// ciphertext.
+/// A payload at the end of a buffer that is not encrypted yet, and so has no tag.
+struct Plaintext {
+    nonce: Nonce<U12>,
+    /// Offset of the text in the buffer.
+    start: usize,
+}
+
+impl Plaintext {
+    /// Appends the version, a random nonce and the padded text, and reserves space for the tag.
+    fn append<R: CryptoRng + ?Sized>(
+        version: EncryptionVersion,
+        text: &[u8],
+        rng: &mut R,
+        out: &mut Vec<u8>,
+    ) -> Self {
+        let mut nonce = Nonce::<U12>::default();
+        rng.fill_bytes(&mut nonce);
+        out.reserve(version.encrypted_len(text.len()));
+        out.push(version as u8);
+        out.extend_from_slice(&nonce);
+        let start = out.len();
+        out.extend_from_slice(text);
+        if version == EncryptionVersion::Padded {
+            let padding = padding(text.len());
+            out.resize(out.len() + padding, padding as u8);
+        }
+        Self { nonce, start }
+    }
+
+    /// Encrypts the text in place and appends the tag.
+    fn encrypt(&self, cipher: Option<&Arc<dyn Cipher>>, extra: &[u8], out: &mut Vec<u8>) {
+        let text = out.get_mut(self.start..).unwrap_or_default();
+        match cipher.and_then(|cipher| cipher.encrypt(&self.nonce, extra, text)) {
+            Some(tag) => out.extend_from_slice(&tag),
+            // The plaintext must never be sent.
+            None => out.truncate(self.start),
+        }
+    }
+}
+
+/// Trial decryption of a payload in place, one key at a time, so that the caller can yield or give up between keys.
 pub(in crate::gossip) struct Decryption {
     payload: Payload,
+    /// Position of the ciphertext in the caller's buffer.
+    text: Range<usize>,
     extra: Vec<u8>,
-    /// Untried keys, in reverse order.
-    keys: Vec<Key>,
-    attempt: Option<Attempt>,
-    /// Number of bytes processed in the current pass (hashing or decryption).
-    at: usize,
-}
-
-/// The attempt to decrypt with one key.
-struct Attempt {
-    stream: Box<dyn StreamCipher + Send>,
-    /// XORed with the hash to produce the tag.
-    mask: [u8; BLOCK_BYTES],
-    hash: GHash,
-    /// Whether the tag was verified.
-    authentic: bool,
-}
-
-impl Attempt {
-    fn new(key: &Key, nonce: &[u8; NONCE_BYTES], extra: &[u8]) -> Option<Self> {
-        let mut counter = [0; BLOCK_BYTES];
-        let mut hash_key = ghash::Key::default();
-        keystream(key.as_bytes(), counter)?.apply_keystream(&mut hash_key);
-        // The first keystream block masks the tag, and the remaining blocks decrypt the text.
-        counter[..NONCE_BYTES].copy_from_slice(nonce);
-        counter[BLOCK_BYTES - 1] = 1;
-        let mut stream = keystream(key.as_bytes(), counter)?;
-        let mut mask = [0; BLOCK_BYTES];
-        stream.apply_keystream(&mut mask);
-        let mut hash = GHash::new(&hash_key);
-        hash.update_padded(extra);
-        Some(Self {
-            stream,
-            mask,
-            hash,
-            authentic: false,
-        })
-    }
-
-    /// The expected tag.
-    fn tag(&self, extra_bytes: usize, text_bytes: usize) -> [u8; TAG_BYTES] {
-        let lengths = (extra_bytes as u128 * 8) << 64 | (text_bytes as u128 * 8);
-        let mut hash = self.hash.clone();
-        hash.update(&[lengths.to_be_bytes().into()]);
-        let hash = u128::from_be_bytes(hash.finalize().into());
-        (hash ^ u128::from_be_bytes(self.mask)).to_be_bytes()
-    }
+    /// The keys that have not failed yet, in reverse trial order.
+    candidates: Vec<Arc<dyn Cipher>>,
 }
 
 impl Decryption {
-    /// Starts decrypting `payload`. `extra` is the associated data.
+    /// Prepares to decrypt `payload`, which starts at offset `start` of the caller's buffer. `extra` is the associated data.
     pub(in crate::gossip) fn new(
         ciphers: &Ciphers,
         extra: Vec<u8>,
         payload: &[u8],
+        start: usize,
     ) -> Result<Self, DecryptError> {
-        let keys = ciphers.order();
-        let keys = keys.filter_map(|at| ciphers.ring.keys().get(at).cloned());
-        let mut keys: Vec<Key> = keys.collect();
-        keys.reverse();
+        let payload = Payload::read(payload)?;
+        let candidates = ciphers.order().filter_map(|at| ciphers.ciphers.get(at));
+        let mut candidates: Vec<_> = candidates.cloned().collect();
+        candidates.reverse();
         Ok(Self {
-            payload: Payload::read(payload)?,
+            payload,
+            text: start + payload.text().start..start + payload.text().end,
             extra,
-            keys,
-            attempt: None,
-            at: 0,
+            candidates,
         })
     }
 
-    /// Processes up to `bytes_max` bytes, which must be whole blocks. `payload` must be the one passed to `new`, and is
-    /// decrypted in place. Returns the position of the plaintext when it is complete.
-    pub(in crate::gossip) fn step(
+    /// Returns a function that tries the next key on the buffer. If the tag is correct, the function decrypts the payload and
+    /// returns true. Otherwise the buffer stays unchanged. Pass the result to [`conclude`](Self::conclude).
+    pub(in crate::gossip) fn attempt(&self) -> impl Fn(&mut [u8]) -> bool + Send + Sync + use<> {
+        let cipher = self.candidates.last().cloned();
+        let (nonce, tag) = (self.payload.nonce.into(), self.payload.tag.into());
+        let (text, extra) = (self.text.clone(), self.extra.clone());
+        move |buffer| match (&cipher, buffer.get_mut(text.clone())) {
+            (Some(cipher), Some(text)) => cipher.decrypt(&nonce, &extra, text, &tag),
+            _ => false,
+        }
+    }
+
+    /// Wraps the next [attempt](Self::attempt) in a task that owns the buffer.
+    pub(in crate::gossip) fn task(&self, buffer: Vec<u8>) -> Task {
+        let attempt = self.attempt();
+        Task::new(buffer, move |buffer| {
+            let is_authentic = attempt(buffer);
+            wipe_stack();
+            is_authentic
+        })
+    }
+
+    /// Records the result of an attempt. Returns the position of the plaintext in `buffer`, or `None` if there is another key to try.
+    pub(in crate::gossip) fn conclude(
         &mut self,
-        payload: &mut [u8],
-        bytes_max: usize,
+        is_authentic: bool,
+        buffer: &[u8],
     ) -> Result<Option<Range<usize>>, DecryptError> {
-        if self.attempt.is_none() {
-            let key = self.keys.pop().ok_or(DecryptError::Keys)?;
-            self.attempt = Attempt::new(&key, &self.payload.nonce, &self.extra);
-        }
-        let attempt = self.attempt.as_mut().ok_or(DecryptError::Keys)?;
-        let range = self.payload.text();
-        let text = payload.get_mut(range.clone()).unwrap_or_default();
-        let end = text.len().min(self.at + bytes_max);
-        let slice = text.get_mut(self.at..end).unwrap_or_default();
-        if attempt.authentic {
-            attempt.stream.apply_keystream(slice);
-        } else {
-            attempt.hash.update_padded(slice);
-        }
-        self.at = end;
-        if end < text.len() {
-            return Ok(None);
-        }
-        if attempt.authentic {
+        if is_authentic {
+            let text = buffer.get(self.text.clone()).unwrap_or_default();
             let length = self.payload.unpad(text)?;
-            return Ok(Some(range.start..range.start + length));
+            return Ok(Some(self.text.start..self.text.start + length));
         }
-        self.at = 0;
-        let tag = attempt.tag(self.extra.len(), text.len());
-        attempt.authentic = tag.ct_eq(&self.payload.tag).into();
-        if !attempt.authentic {
-            self.attempt = None;
+        self.candidates.pop();
+        if self.candidates.is_empty() {
+            return Err(DecryptError::Keys);
         }
         Ok(None)
     }
@@ -372,37 +371,31 @@ mod tests {
         payload.split_off(6)
     }
 
-    /// Decrypts incrementally. Also returns the number of steps.
-    fn in_slices(
+    /// Decrypts with one task per key.
+    fn decrypt_in_tasks(
         ciphers: &Ciphers,
         extra: &[u8],
         payload: &[u8],
-        bytes_max: usize,
-    ) -> (Result<Vec<u8>, DecryptError>, usize) {
-        let mut bytes = payload.to_vec();
-        let mut decryption = match Decryption::new(ciphers, extra.to_vec(), payload) {
-            Ok(decryption) => decryption,
-            Err(error) => return (Err(error), 0),
-        };
-        for calls in 1.. {
-            match decryption.step(&mut bytes, bytes_max) {
-                Ok(None) => {}
-                Ok(Some(range)) => return (Ok(bytes[range].to_vec()), calls),
-                Err(error) => return (Err(error), calls),
+    ) -> Result<Vec<u8>, DecryptError> {
+        let mut buffer = [b"before", payload].concat();
+        let mut decryption = Decryption::new(ciphers, extra.to_vec(), payload, 6)?;
+        loop {
+            let output = decryption.task(buffer).run();
+            buffer = output.bytes;
+            if let Some(text) = decryption.conclude(output.succeeded, &buffer)? {
+                return Ok(buffer[text].to_vec());
             }
         }
-        unreachable!("it ends")
     }
 
     proptest! {
         #[test]
-        fn one_shot_and_incremental_decryption_agree(
+        fn tasks_agree_with_direct_encryption_and_decryption(
             text in proptest::collection::vec(any::<u8>(), 0..300),
             extra in proptest::collection::vec(any::<u8>(), 0..40),
             length in prop_oneof![Just(16), Just(24), Just(32)],
             padded in any::<bool>(),
             place in 0usize..4,
-            blocks in 1usize..20,
             damage in proptest::option::of((any::<prop::sample::Index>(), 0u8..8)),
         ) {
             let right = key(length, 1);
@@ -410,7 +403,10 @@ mod tests {
             let strangers = ciphers(&keys);
             keys.insert(place, right.clone());
             let version = if padded { EncryptionVersion::Padded } else { EncryptionVersion::Plain };
-            let mut payload = encrypted(right, version, &extra, &text);
+            let mut payload = encrypted(right.clone(), version, &extra, &text);
+            let mut rng = StdRng::seed_from_u64(1);
+            let task = ciphers(&[right]).encryption_task(version, extra.clone(), &text, &mut rng, b"before".to_vec());
+            prop_assert_eq!(task.run().bytes, [b"before", &payload[..]].concat());
             prop_assert_eq!(payload.len(), version.encrypted_len(text.len()));
             prop_assert!(payload.len() <= text.len() + version.overhead());
             if let Some((at, bit)) = damage {
@@ -421,9 +417,8 @@ mod tests {
             let ciphers = ciphers(&keys);
             let mut out = b"left over".to_vec();
             let whole = ciphers.decrypt(&extra, &payload, &mut out).map(|()| out.clone());
-            let (result, calls) = in_slices(&ciphers, &extra, &payload, 16 * blocks);
+            let result = decrypt_in_tasks(&ciphers, &extra, &payload);
             prop_assert_eq!(&result, &whole);
-            prop_assert!(calls <= 5 * (payload.len() / (16 * blocks) + 2) + 1);
             if damage.is_none() {
                 prop_assert_eq!(result, Ok(text));
                 let other = [&extra[..], b"x"].concat();

@@ -4,9 +4,9 @@
 //! surrounding layers are all optional: a label header (sent only by the initiator), encryption, and compression.
 //!
 //! [`StreamReader`] accepts input in arbitrary chunks and returns the message only once it is complete, so an interrupted
-//! push/pull has no effect. Memory use is bounded and proportional to the bytes received. Decryption, decompression and scanning
-//! are incremental, so each call is short regardless of the message size. A [`PushPull`] keeps the raw bytes and decodes nodes
-//! lazily, over as many event loop iterations as necessary.
+//! push/pull has no effect. Memory use is bounded and proportional to the bytes received. Decompression and scanning are
+//! incremental, and the decryption of a large message is offloaded as a [`Task`], so each call is short regardless of the message
+//! size. A [`PushPull`] keeps the raw bytes and decodes nodes lazily, over as many event loop iterations as necessary.
 //!
 //! Source: hashicorp/memberlist, `net.go` (`readStream`, `rawSendMsgStream`, `readRemoteState`, `readUserMsg`).
 
@@ -23,6 +23,7 @@ use super::message::{
     Claim, ErrorMessage, Message, MessageType, PushPullHeader, UserHeader, WireError, fields,
 };
 use super::packet::PACKET_BYTES_MAX;
+use crate::model::{Task, TaskOutput};
 use crate::util::lossless;
 use crate::util::msgpack::frame::{Scanner, TooLong};
 
@@ -31,7 +32,7 @@ pub const STREAM_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Bytes that are compressed in one call, which takes a fraction of a millisecond. Longer messages are compressed incrementally
 /// before they are sealed.
 pub const COMPRESSED_PER_CALL: usize = 16 * 1024;
-/// Number of bytes decrypted, decompressed or scanned per call.
+/// Number of bytes decompressed or scanned per call. Longer messages are encrypted and decrypted by a [`Task`].
 pub const BYTES_PER_CALL: usize = 64 * 1024;
 /// Approximate size of the tables of an LZW decoder, in bytes.
 const DECODER_BYTES: usize = 64 * 1024;
@@ -139,8 +140,21 @@ pub struct StreamReader {
     /// The current layer is complete, so no more bytes will be added to it.
     whole: bool,
     busy: bool,
+    task: TaskState,
     /// Maximum message size, before and after decompression.
     bytes_max: usize,
+}
+
+/// The state of an offloaded decryption attempt.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TaskState {
+    Idle,
+    /// The reader cannot continue until it is given the task's output.
+    Awaited,
+    /// The output has arrived, but is not processed yet.
+    Completed {
+        is_authentic: bool,
+    },
 }
 
 enum Stage {
@@ -148,6 +162,7 @@ enum Stage {
     Label,
     /// Reads the type byte that may indicate encryption.
     Outer,
+    /// Tries the keys on a complete encrypted message.
     Decrypt(Box<Decryption>),
     /// Reads the type byte that may indicate compression.
     Inner,
@@ -173,6 +188,8 @@ enum Step {
     Again(usize),
     /// More bytes are needed.
     Wait,
+    /// The next step is too expensive for the event loop.
+    Offload,
     Done(StreamMessage),
 }
 
@@ -194,6 +211,7 @@ impl StreamReader {
             seen: 0,
             whole: false,
             busy: false,
+            task: TaskState::Idle,
             bytes_max: bytes_max.min(STREAM_BYTES_MAX),
         }
     }
@@ -201,6 +219,31 @@ impl StreamReader {
     /// Whether there are bytes left to process. If so, call [`Self::handle_received`] again without new bytes.
     pub const fn is_busy(&self) -> bool {
         self.busy
+    }
+
+    /// Whether the reader waits for a task: see [`Self::take_task`].
+    pub fn awaits_task(&self) -> bool {
+        self.task == TaskState::Awaited
+    }
+
+    /// Returns the task that the reader waits for, which takes the received bytes with it. Pass the output to
+    /// [`Self::handle_task_output`].
+    pub fn take_task(&mut self) -> Option<Task> {
+        match &self.stage {
+            Stage::Decrypt(decryption) if self.awaits_task() && !self.bytes.is_empty() => {
+                Some(decryption.task(std::mem::take(&mut self.bytes)))
+            }
+            _ => None,
+        }
+    }
+
+    /// Takes back the received bytes from a completed task. The reader is then [busy](Self::is_busy).
+    pub fn handle_task_output(&mut self, output: TaskOutput) {
+        if self.awaits_task() {
+            let is_authentic = output.succeeded;
+            self.task = TaskState::Completed { is_authentic };
+            (self.bytes, self.busy) = (output.bytes, true);
+        }
     }
 
     /// Size in bytes.
@@ -213,7 +256,7 @@ impl StreamReader {
     }
 
     /// Adds received bytes, and returns the message once it is complete. Further bytes are dropped. A large message
-    /// takes several calls: see [`Self::is_busy`].
+    /// takes several calls: see [`Self::is_busy`] and [`Self::awaits_task`].
     ///
     /// # Errors [`StreamError`]. The stream can't be used after that.
     pub fn handle_received(
@@ -221,7 +264,7 @@ impl StreamReader {
         envelope: &Envelope,
         bytes: &[u8],
     ) -> Result<Option<StreamMessage>, StreamError> {
-        if matches!(self.stage, Stage::Done) {
+        if matches!(self.stage, Stage::Done) || self.awaits_task() {
             return Ok(None);
         }
         if !self.whole {
@@ -240,6 +283,10 @@ impl StreamReader {
                     return Err(StreamError::TooLarge(self.bytes_max));
                 }
                 Step::Wait => break false,
+                Step::Offload => {
+                    self.task = TaskState::Awaited;
+                    break false;
+                }
                 Step::Done(message) => {
                     // A user message may contain an encryption key.
                     zeroize_bytes(&mut self.bytes);
@@ -278,12 +325,21 @@ impl StreamReader {
             }
             Stage::Outer => Ok(Step::Next(Stage::Inner)),
             Stage::Decrypt(decryption) => {
-                let payload = self.bytes.get_mut(self.start..).unwrap_or_default();
-                let Some(text) = decryption.step(payload, BYTES_PER_CALL)? else {
-                    return Ok(Step::Again(payload.len() + TRY_BYTES));
+                let payload_bytes = self.bytes.len() - self.start;
+                let (is_authentic, cost) = match std::mem::replace(&mut self.task, TaskState::Idle)
+                {
+                    TaskState::Completed { is_authentic } => (is_authentic, 0),
+                    _ if payload_bytes > BYTES_PER_CALL => return Ok(Step::Offload),
+                    _ => (
+                        decryption.attempt()(&mut self.bytes),
+                        payload_bytes + TRY_BYTES,
+                    ),
                 };
-                self.bytes.truncate(self.start + text.end);
-                self.start += text.start;
+                let Some(text) = decryption.conclude(is_authentic, &self.bytes)? else {
+                    return Ok(Step::Again(cost));
+                };
+                self.bytes.truncate(text.end);
+                (self.start, self.seen) = (text.start, 0);
                 self.extend_scan_window();
                 Ok(Step::Next(Stage::Inner))
             }
@@ -308,8 +364,8 @@ impl StreamReader {
         let Some(payload) = rest.get(..length) else {
             return Ok(Step::Wait);
         };
-        let decryption = Decryption::new(ciphers, covered(*header, envelope), payload)?;
         self.start += ENCRYPTED_HEADER_BYTES;
+        let decryption = Decryption::new(ciphers, covered(*header, envelope), payload, self.start)?;
         self.bytes.truncate(self.start + length);
         self.whole = true;
         Ok(Step::Next(Stage::Decrypt(Box::new(decryption))))
@@ -658,22 +714,48 @@ impl Envelope {
         rng: &mut R,
     ) -> Vec<u8> {
         let message = self.compressed(message);
-        let mut out = Vec::new();
-        if speaker == StreamEnd::Opener {
-            self.config.label.write_header(&mut out);
-        }
+        let mut out = self.stream_label(speaker);
         let Some(ciphers) = self.outgoing_ciphers() else {
             out.extend_from_slice(&message);
             return out;
         };
-        let version = self.config.encryption;
+        let extra = self.write_encryption_header(message.len(), &mut out);
+        ciphers.encrypt(self.config.encryption, &extra, &message, rng, &mut out);
+        out
+    }
+
+    /// Returns a task whose output is that of [`Self::seal_stream`], if `message` is too large to encrypt on the event loop.
+    pub(in crate::gossip) fn seal_stream_task<R: CryptoRng + ?Sized>(
+        &self,
+        speaker: StreamEnd,
+        message: &[u8],
+        rng: &mut R,
+    ) -> Option<Task> {
+        let ciphers = self
+            .outgoing_ciphers()
+            .filter(|_| message.len() > BYTES_PER_CALL)?;
+        let mut out = self.stream_label(speaker);
+        let extra = self.write_encryption_header(message.len(), &mut out);
+        Some(ciphers.encryption_task(self.config.encryption, extra, message, rng, out))
+    }
+
+    /// The label header that `speaker` sends, which may be empty.
+    fn stream_label(&self, speaker: StreamEnd) -> Vec<u8> {
+        let mut out = Vec::new();
+        if speaker == StreamEnd::Opener {
+            self.config.label.write_header(&mut out);
+        }
+        out
+    }
+
+    /// Appends the header of an encrypted message with `text_bytes` of plaintext, and returns the associated data.
+    fn write_encryption_header(&self, text_bytes: usize, out: &mut Vec<u8>) -> Vec<u8> {
         // Peers reject messages long before the length overflows a `u32`.
-        let length = version.encrypted_len(message.len()) as u32;
+        let length = self.config.encryption.encrypted_len(text_bytes) as u32;
         let mut header = [MessageType::Encrypt as u8, 0, 0, 0, 0];
         header[1..].copy_from_slice(&length.to_be_bytes());
         out.extend_from_slice(&header);
-        ciphers.encrypt(version, &covered(header, self), &message, rng, &mut out);
-        out
+        covered(header, self)
     }
 
     /// Compresses a message for a stream if compression is enabled, has not been applied yet, and reduces the size.

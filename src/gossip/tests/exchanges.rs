@@ -640,10 +640,14 @@ fn large_encrypted_state_is_decoded_after_peer_closes() {
     scene.gossip.send_state(scene.now, stream, b"");
     let bytes = push_pull(&scene, StreamEnd::Accepter, true, &nodes);
     receive(&mut scene, stream, &bytes);
-    // The state is not decoded in a single iteration.
-    assert!(scene.gossip.poll_timeout() == Some(scene.now) && scene.gossip.gauges().merges == 0);
     let error = None;
     scene.tell(NetworkEvent::Ended { stream, error });
+    let Some(NetworkCommand::Compute(task)) = scene.commands().pop() else {
+        panic!("expected a decryption task");
+    };
+    scene.tell(NetworkEvent::Computed(task.run()));
+    // The state is not decoded in a single iteration.
+    assert!(scene.gossip.poll_timeout() == Some(scene.now) && scene.gossip.gauges().merges == 0);
     scene.wait(Duration::ZERO);
     assert_eq!(scene.gossip.present(), 10_001);
     assert_eq!(scene.gossip.held_bytes(), 0);

@@ -1,9 +1,10 @@
-//! Compression, deadlines and memory limits of streams.
+//! Compression, offloaded encryption, deadlines and memory limits of streams.
 
 use super::exchanges::{accept, node, push_pull, read, receive, written};
 use super::*;
+use crate::gossip::codec::keyring::{Key, Keyring};
 use crate::gossip::codec::stream::{StreamEnd, StreamMessage, encode_push_pull};
-use crate::model::MemoryBudget;
+use crate::model::{MemoryBudget, Task};
 use crate::util::work::{Clock, late};
 
 const KIB: usize = 1024;
@@ -128,4 +129,139 @@ fn unread_states_are_bounded() {
     let stream = accept(&mut scene, 99);
     receive(&mut scene, stream, &request);
     assert!(is_answered(&mut scene, stream));
+}
+
+/// A small host with two keys, of which `key(1)` is the primary one.
+fn encrypted_host() -> Scene {
+    Scene::configured(|config| {
+        let mut keyring = Keyring::new(key(1));
+        keyring.install(key(2)).unwrap();
+        config.memory = MemoryBudget::new(8 * KIB * KIB);
+        config.envelope.keyring = Some(keyring);
+        config.envelope.compress = false;
+    })
+}
+
+fn key(byte: u8) -> Key {
+    Key::new(&[byte; 16]).unwrap()
+}
+
+fn encrypted_join_request(key: Key, bytes: usize) -> Vec<u8> {
+    let envelope = Envelope::new(EnvelopeConfig {
+        keyring: Some(Keyring::new(key)),
+        compress: false,
+        ..EnvelopeConfig::default()
+    });
+    envelope.seal_stream(
+        StreamEnd::Opener,
+        join_request(bytes),
+        &mut StdRng::seed_from_u64(1),
+    )
+}
+
+/// Discards the queued commands, and returns the task among them.
+fn take_task(scene: &mut Scene) -> Option<Task> {
+    let mut tasks = scene
+        .commands()
+        .into_iter()
+        .filter_map(|command| match command {
+            NetworkCommand::Compute(task) => Some(task),
+            _ => None,
+        });
+    let task = tasks.next();
+    assert_eq!(tasks.next(), None, "only one task runs at a time");
+    task
+}
+
+#[test]
+fn large_messages_are_decrypted_and_encrypted_by_the_driver() {
+    let mut scene = encrypted_host();
+    let stream = accept(&mut scene, 0);
+    receive(
+        &mut scene,
+        stream,
+        &encrypted_join_request(key(2), 200 * KIB),
+    );
+    for _key in 0..2 {
+        assert!(!is_answered(&mut scene, stream));
+        assert!(scene.gossip.poll_timeout() > Some(scene.now));
+        let task = take_task(&mut scene).unwrap();
+        scene.tell(NetworkEvent::Computed(task.run()));
+    }
+    assert!(is_answered(&mut scene, stream));
+
+    let state = vec![7; 100 * KIB];
+    scene.gossip.send_state(scene.now, stream, &state);
+    let [NetworkCommand::Compute(task)] = &scene.commands()[..] else {
+        panic!("the stream must stay open until its message is encrypted");
+    };
+    assert!(scene.gossip.written_bytes() > state.len());
+    scene.tell(NetworkEvent::Computed(task.clone().run()));
+    let commands = scene.commands();
+    assert_eq!(commands.last(), Some(&NetworkCommand::Close { stream }));
+    assert!(written(&commands, stream).len() > state.len());
+}
+
+#[test]
+fn message_is_delivered_if_its_stream_ends_during_decryption() {
+    let mut scene = encrypted_host();
+    let stream = accept(&mut scene, 0);
+    receive(
+        &mut scene,
+        stream,
+        &encrypted_join_request(key(1), 200 * KIB),
+    );
+    let task = take_task(&mut scene).unwrap();
+    scene.tell(NetworkEvent::Ended {
+        stream,
+        error: None,
+    });
+    scene.tell(NetworkEvent::Computed(task.run()));
+    assert!(is_answered(&mut scene, stream));
+}
+
+#[test]
+fn streams_that_await_decryption_count_against_the_budget() {
+    let mut scene = encrypted_host();
+    let limit = scene.gossip.memory().stream_bytes();
+    let forged = encrypted_join_request(key(9), limit / 4);
+    for number in 0..10 {
+        let stream = accept(&mut scene, number);
+        receive(&mut scene, stream, &forged);
+    }
+    assert_eq!(scene.gossip.counters().streams_shed, 7);
+    let task = take_task(&mut scene).unwrap();
+    // The running task keeps its buffer even after all streams have timed out.
+    scene.wait(Duration::from_secs(3600));
+    assert_eq!(scene.gossip.held_bytes(), forged.len());
+    scene.tell(NetworkEvent::Computed(task.run()));
+    assert_eq!(
+        (scene.gossip.held_bytes(), take_task(&mut scene)),
+        (0, None)
+    );
+}
+
+#[test]
+fn stream_without_a_valid_key_yields_to_others_after_each_key() {
+    let mut scene = encrypted_host();
+    let [forged, valid] = [0, 1].map(|number| accept(&mut scene, number));
+    receive(
+        &mut scene,
+        forged,
+        &encrypted_join_request(key(9), 200 * KIB),
+    );
+    receive(
+        &mut scene,
+        valid,
+        &encrypted_join_request(key(1), 200 * KIB),
+    );
+    for _ in 0..2 {
+        let task = take_task(&mut scene).unwrap();
+        scene.tell(NetworkEvent::Computed(task.run()));
+    }
+    assert!(is_answered(&mut scene, valid));
+    assert_eq!(scene.gossip.counters().stream_decrypt_errors, 0);
+    let task = take_task(&mut scene).unwrap();
+    scene.tell(NetworkEvent::Computed(task.run()));
+    assert_eq!(scene.gossip.counters().stream_decrypt_errors, 1);
 }

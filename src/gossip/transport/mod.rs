@@ -1,6 +1,7 @@
 //! TCP streams to other nodes, and the user messages that are sent over them.
 
 mod deadline;
+mod offload;
 pub(crate) mod reliable;
 mod requests;
 pub(crate) mod streams;

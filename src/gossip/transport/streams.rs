@@ -1,7 +1,8 @@
 //! TCP streams to and from other nodes: their purposes, deadlines and memory.
 //!
 //! An outbound stream sends one message and waits for the reply. An inbound stream is read until it has delivered one message, which
-//! is answered; then it is closed. Large messages are decoded and compressed incrementally, so that no stream stalls the event loop.
+//! is answered; then it is closed. Large messages are decoded and compressed incrementally, and their encryption is
+//! [offloaded](super::offload), so that no stream stalls the event loop.
 //!
 //! Three limits protect the node from untrusted peers:
 //! - Time: a stream must keep making [progress](super::deadline).
@@ -17,6 +18,7 @@ use std::time::Instant;
 use log::{debug, error};
 
 use super::deadline::Progress;
+use super::offload::{Offload, Operation};
 use crate::gossip::action::{Action, Exchange, FailedStream, Purpose, Received};
 use crate::gossip::codec::envelope::Compression;
 use crate::gossip::codec::extension::Extensions;
@@ -28,7 +30,7 @@ use crate::gossip::diagnostics::journal::TcpOutcome;
 use crate::gossip::diagnostics::rejections::{Reason, STREAM};
 use crate::gossip::event::{GossipEvent, RequestEvent};
 use crate::gossip::timing::Timer;
-use crate::model::{NO_HTTP, NetworkCommand, StreamId, is_http, no_rpc};
+use crate::model::{NO_HTTP, NetworkCommand, StreamId, Task, TaskOutput, is_http, no_rpc};
 use crate::util::timer_wheel::TimerKey;
 
 /// Maximum number of inbound streams, if the memory budget allows that many connections.
@@ -60,8 +62,10 @@ struct Stream {
     outcome: Option<TcpOutcome>,
     timer: TimerKey,
     progress: Progress,
-    /// Whether the message for this stream is still being compressed. Closing the stream waits for it.
-    awaits_compression: bool,
+    /// Whether the message for this stream is still being compressed or encrypted. Closing the stream waits for it.
+    write_pending: bool,
+    /// The encryption of the message for this stream, until the driver can run it.
+    encryption: Option<Task>,
     /// Number of bytes written.
     written: usize,
     /// Whether nothing was received.
@@ -93,6 +97,7 @@ pub(crate) struct Streams {
     busy: VecDeque<StreamId>,
     /// Large messages that are being compressed, each with the streams that it is for.
     compressing: VecDeque<(Compression, Vec<StreamId>)>,
+    offload: Offload,
     /// The delegate's payload for TCP acks, which answer nonce challenges.
     pub(crate) presence: Vec<u8>,
 }
@@ -103,20 +108,21 @@ impl Streams {
         self.streams.len()
     }
 
-    /// Bytes buffered by all stream readers.
+    /// Bytes buffered by all stream readers, including a message that is being decrypted.
     pub(crate) fn held(&self) -> usize {
-        self.streams
-            .values()
-            .map(|stream| stream.reader.held())
-            .sum()
+        let buffered = self.streams.values().map(|stream| stream.reader.held());
+        buffered.sum::<usize>() + self.offload.held(Operation::Decrypt)
     }
 
-    /// Bytes written to open streams, including messages that are still being compressed.
+    /// Bytes written to open streams, including messages that are still being compressed or encrypted.
     pub(crate) fn written(&self) -> usize {
         let queued = self.compressing.iter();
         let queued = queued.map(|(compression, _)| compression.message_bytes());
-        let written = self.streams.values().map(|stream| stream.written);
-        written.chain(queued).sum()
+        let written = self
+            .streams
+            .values()
+            .map(|stream| stream.written + stream.encryption.as_ref().map_or(0, Task::size));
+        written.chain(queued).sum::<usize>() + self.offload.held(Operation::Encrypt)
     }
 
     /// Whether a large message is being compressed.
@@ -176,7 +182,8 @@ impl Streams {
             outcome: None,
             timer: cx.timers.insert(until, Timer::Stream(id)),
             progress: Progress::new(cx.now),
-            awaits_compression: false,
+            write_pending: false,
+            encryption: None,
             written: 0,
             silent: true,
             ended: None,
@@ -238,7 +245,7 @@ impl Streams {
         if stream.ended.is_some() {
             return self.take(cx, id).map(|stream| stream.role);
         }
-        if !stream.awaits_compression {
+        if !stream.write_pending {
             cx.command(NetworkCommand::Close { stream: id });
         }
         stream.reader = StreamReader::new(StreamEnd::Accepter);
@@ -268,7 +275,7 @@ impl Streams {
         }
         for id in ids {
             if let Some(stream) = self.streams.get_mut(id) {
-                stream.awaits_compression = true;
+                stream.write_pending = true;
             }
         }
         self.compressing.push_back((compression, ids.to_vec()));
@@ -291,17 +298,71 @@ impl Streams {
         }
     }
 
-    /// Writes a message that needs no more compression, and closes the streams that only waited for it.
+    /// Writes a message that needs no more compression, or queues it for encryption if it is large.
     fn write_compressed(&mut self, cx: &mut Context, ids: &[StreamId], message: &[u8]) {
         for &id in ids {
-            self.seal_and_write(cx, id, message);
             if let Some(stream) = self.streams.get_mut(&id)
-                && std::mem::take(&mut stream.awaits_compression)
-                && matches!(stream.role, Role::Closing)
+                && stream.ended.is_none()
+                && let Some(task) = cx.seal_stream_task(local_end(id), message)
             {
-                cx.command(NetworkCommand::Close { stream: id });
+                (stream.encryption, stream.write_pending) = (Some(task), true);
+                self.offload.push(id, Operation::Encrypt);
+            } else {
+                self.seal_and_write(cx, id, message);
+                self.complete_write(cx, id);
             }
         }
+        self.start_task(cx);
+    }
+
+    /// Closes a stream that only waited for its message to be written.
+    fn complete_write(&mut self, cx: &mut Context, id: StreamId) {
+        if let Some(stream) = self.streams.get_mut(&id)
+            && std::mem::take(&mut stream.write_pending)
+            && matches!(stream.role, Role::Closing)
+        {
+            cx.command(NetworkCommand::Close { stream: id });
+        }
+    }
+
+    /// Hands the next encryption or decryption to the driver, unless one is running.
+    fn start_task(&mut self, cx: &mut Context) {
+        let task = self.offload.start(|id, operation| {
+            let stream = self.streams.get_mut(&id)?;
+            match operation {
+                Operation::Encrypt => stream.encryption.take(),
+                Operation::Decrypt => stream.reader.take_task(),
+            }
+        });
+        if let Some(task) = task {
+            cx.command(NetworkCommand::Compute(task));
+        }
+    }
+
+    /// Continues with the stream whose message the driver has encrypted or decrypted.
+    pub(crate) fn handle_task_output(
+        &mut self,
+        cx: &mut Context,
+        output: TaskOutput,
+        held_elsewhere: usize,
+    ) {
+        if let Some((id, operation)) = self.offload.complete()
+            && let Some(stream) = self.streams.get_mut(&id)
+        {
+            match operation {
+                Operation::Encrypt if stream.ended.is_some() => {}
+                Operation::Encrypt => {
+                    self.write_bytes(cx, id, output.bytes);
+                    self.complete_write(cx, id);
+                }
+                Operation::Decrypt => {
+                    stream.reader.handle_task_output(output);
+                    self.handle_received(cx, id, &[], held_elsewhere);
+                    self.end_if_read(cx, id);
+                }
+            }
+        }
+        self.start_task(cx);
     }
 
     fn seal_and_write(&mut self, cx: &mut Context, id: StreamId, message: &[u8]) {
@@ -309,12 +370,7 @@ impl Streams {
         if stream.is_none_or(|stream| stream.ended.is_some()) {
             return;
         }
-        let speaker = if id.is_accepted() {
-            StreamEnd::Accepter
-        } else {
-            StreamEnd::Opener
-        };
-        let bytes = cx.seal_stream(speaker, message);
+        let bytes = cx.seal_stream(local_end(id), message);
         self.write_bytes(cx, id, bytes);
     }
 
@@ -398,9 +454,13 @@ impl Streams {
                 if stream.reader.is_busy() && !self.busy.contains(&id) {
                     self.busy.push_back(id);
                 }
+                if stream.reader.awaits_task() {
+                    self.offload.push(id, Operation::Decrypt);
+                }
                 if stream.reader.held() > LITTLE_BYTES {
                     self.shed(cx, id, held_elsewhere);
                 }
+                self.start_task(cx);
             }
             Err(error) if is_http(bytes) => {
                 self.write_bytes(cx, id, NO_HTTP.as_bytes().to_vec());
@@ -527,7 +587,8 @@ impl Streams {
         let Some(stream) = self.streams.get(&id) else {
             return;
         };
-        let Some(error) = stream.ended.as_ref().filter(|_| !stream.reader.is_busy()) else {
+        let is_read = !stream.reader.is_busy() && !stream.reader.awaits_task();
+        let Some(error) = stream.ended.as_ref().filter(|_| is_read) else {
             return;
         };
         let error = match (&stream.role, error.as_deref()) {
@@ -613,6 +674,15 @@ impl Streams {
             }
             Role::Closing => {}
         }
+    }
+}
+
+/// This node's end of a stream.
+const fn local_end(id: StreamId) -> StreamEnd {
+    if id.is_accepted() {
+        StreamEnd::Accepter
+    } else {
+        StreamEnd::Opener
     }
 }
 

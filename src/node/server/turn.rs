@@ -247,7 +247,7 @@ impl<C: Cluster> Server<C> {
                 token => self.network.note_ready(token, event),
             }
         }
-        self.network.take_resolved(&mut sink(node, now));
+        self.network.take_completed(&mut sink(node, now));
         #[cfg(unix)]
         self.children.take_started(self.poll.registry());
     }

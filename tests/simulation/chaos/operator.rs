@@ -5,7 +5,6 @@ use std::time::Duration;
 use rand::RngExt;
 use serfling::agent::config::{Config, EventScript};
 use serfling::cluster::Cluster;
-use serfling::gossip::internals::EnvelopeConfig;
 use serfling::model::EventFilter;
 use serfling::model::{MemberStatus, Operation};
 use serfling::rpc;

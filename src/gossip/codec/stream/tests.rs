@@ -327,9 +327,13 @@ fn calls(config: EnvelopeConfig, bytes: &[u8]) -> (Result<StreamMessage, StreamE
         let before = reader.held();
         match reader.handle_received(&envelope, bytes.take().unwrap_or_default()) {
             Ok(Some(message)) => return (Ok(message), calls),
-            Ok(None) => assert!(reader.is_busy()),
+            Ok(None) => {}
             Err(error) => return (Err(error), calls),
         }
+        if let Some(task) = reader.take_task() {
+            reader.handle_task_output(task.run());
+        }
+        assert!(reader.is_busy());
         assert!(calls == 1 || reader.held() <= before + 4 * BYTES_PER_CALL);
     }
     unreachable!("it ends")
@@ -349,8 +353,7 @@ fn large_message_is_decoded_incrementally() {
     let (read, calls_encrypted) =
         calls(encrypted(), &seal(encrypted(), StreamEnd::Opener, &message));
     assert!(matches!(read, Ok(StreamMessage::PushPull(_))));
-    // Once to verify the tag, once to decrypt.
-    assert!(calls_encrypted >= 2 * slices, "{calls_encrypted}");
+    assert!(calls_encrypted >= plain_calls, "{calls_encrypted}");
     let bomb = compress(&message, false).unwrap();
     let (read, calls_compressed) = calls(plain(), &bomb);
     assert!(
@@ -373,7 +376,7 @@ fn stream_decompression_bomb_is_sliced_and_bounded() {
 }
 
 #[test]
-fn every_key_is_tried_in_slices() {
+fn each_key_is_tried_in_a_separate_call() {
     let mut ring = Keyring::new(Key::new(&[9; 16]).unwrap());
     for byte in 10..30 {
         ring.install(Key::new(&[byte; 32]).unwrap()).unwrap();
@@ -382,17 +385,20 @@ fn every_key_is_tried_in_slices() {
         keyring: Some(ring),
         ..plain()
     };
-    let bytes = seal(
-        encrypted(),
-        StreamEnd::Opener,
-        &push_pull(&[], &vec![0; 500_000]),
-    );
-    let (read, calls) = calls(config, &bytes);
-    assert!(matches!(
-        read,
-        Err(StreamError::Decrypt(DecryptError::Keys))
-    ));
-    assert!(calls >= 21 * (500_000 / BYTES_PER_CALL), "{calls}");
+    // A message just below the limit is decrypted directly, and a larger one by tasks, which take one more call to start.
+    for (bytes, expected) in [(BYTES_PER_CALL - 200, 21), (500_000, 22)] {
+        let bytes = seal(
+            encrypted(),
+            StreamEnd::Opener,
+            &push_pull(&[], &vec![0; bytes]),
+        );
+        let (read, calls) = calls(config.clone(), &bytes);
+        assert!(matches!(
+            read,
+            Err(StreamError::Decrypt(DecryptError::Keys))
+        ));
+        assert_eq!(calls, expected);
+    }
 }
 
 #[test]

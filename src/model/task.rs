@@ -1,0 +1,69 @@
+//! CPU-bound work that a sans-I/O core offloads to its driver, because the work would stall the event loop.
+//!
+//! A task owns the buffer that it transforms in place and returns that buffer in its output, so offloading copies nothing and
+//! shares no mutable state. The reactor runs tasks on a helper thread. The simulator runs them directly, and stays deterministic.
+
+use std::fmt;
+use std::sync::Arc;
+
+/// Transforms a buffer in place, and returns whether that succeeded.
+type Work = dyn Fn(&mut Vec<u8>) -> bool + Send + Sync;
+
+/// A computation on a large buffer, such as the decryption of a stream.
+#[derive(Clone)]
+pub struct Task {
+    bytes: Vec<u8>,
+    work: Arc<Work>,
+}
+
+impl Task {
+    #[cfg(feature = "serf")]
+    pub(crate) fn new(
+        bytes: Vec<u8>,
+        work: impl Fn(&mut Vec<u8>) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        let work = Arc::new(work);
+        Self { bytes, work }
+    }
+
+    /// Size of the buffer, in bytes.
+    pub const fn size(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// Runs the task on the current thread. This takes time proportional to the [size](Self::size), and performs no I/O.
+    pub fn run(self) -> TaskOutput {
+        let mut bytes = self.bytes;
+        let succeeded = (self.work)(&mut bytes);
+        TaskOutput { bytes, succeeded }
+    }
+}
+
+impl PartialEq for Task {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.work, &other.work) && self.bytes == other.bytes
+    }
+}
+
+impl Eq for Task {}
+
+impl fmt::Debug for Task {
+    /// The buffer is never printed, because it may hold plaintext.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Task({} bytes)", self.bytes.len())
+    }
+}
+
+/// The result of a [`Task`], which the driver returns in [`NetworkEvent::Computed`](super::NetworkEvent::Computed).
+#[derive(Clone, PartialEq, Eq)]
+pub struct TaskOutput {
+    pub(crate) bytes: Vec<u8>,
+    pub(crate) succeeded: bool,
+}
+
+impl fmt::Debug for TaskOutput {
+    /// The buffer is never printed, because it may hold plaintext.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "TaskOutput({} bytes)", self.bytes.len())
+    }
+}
