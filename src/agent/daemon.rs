@@ -20,7 +20,7 @@ use signal_hook::consts::{
 };
 
 use super::StartError;
-use super::config::{CLIENT_AUTH_VARIABLE, Config, Pipes, RPC_AUTH_VARIABLE, Settings, host_name};
+use super::config::{CLIENT_AUTH_VARIABLE, Config, Pipes, RPC_AUTH_VARIABLE, Settings};
 #[cfg(feature = "mdns")]
 use super::discovery::Discovery;
 use super::heap::Heap;
@@ -218,7 +218,7 @@ pub(super) fn start_error(error: impl Into<ServerError>) -> StartError {
 #[cfg(feature = "http")]
 fn http_config(config: &Config) -> crate::http::Config {
     use rand::RngExt;
-    let mut host_names = vec![config.node_name.clone(), host_name()];
+    let mut host_names = vec![config.node_name.clone(), super::config::host_name()];
     let http_addr = match &config.http_addr {
         Some(RpcAddr::Tcp(address)) => Some(address),
         _ => None,

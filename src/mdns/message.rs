@@ -100,7 +100,7 @@ pub(super) fn parse(payload: &[u8]) -> Option<Packet<'_>> {
 pub(super) fn service_name(cluster: &str) -> Result<Name, MdnsError> {
     // Leave space for the instance label.
     Name::from_text(&format!("_serf_{cluster}._tcp.local"))
-        .filter(|name| 1 + LABEL_BYTES_MAX + name.len() <= NAME_BYTES_MAX)
+        .filter(|name| 1 + LABEL_BYTES_MAX + name.wire_len() <= NAME_BYTES_MAX)
         .ok_or_else(|| MdnsError::Name(cluster.to_owned()))
 }
 

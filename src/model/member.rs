@@ -35,6 +35,7 @@ pub enum MemberStatus {
 
 impl MemberStatus {
     /// All statuses, in the order of their numeric values in Serf (`serf/serf.go`).
+    #[cfg(any(feature = "client", feature = "reactor"))]
     pub(crate) const ALL: [Self; 5] = [
         Self::None,
         Self::Alive,

@@ -1,8 +1,10 @@
 //! The outcome of a query on one node: whether its handler succeeded, and if not, why.
 
+#[cfg(any(feature = "cli", feature = "http"))]
 use std::borrow::Cow;
 use std::fmt;
 
+#[cfg(any(feature = "cli", feature = "http"))]
 use serde::Serialize;
 
 /// The classification of a [`QueryOutcome`].
@@ -137,6 +139,7 @@ impl QueryOutcome {
     }
 
     /// The JSON representation, which the CLI and the HTTP API share.
+    #[cfg(any(feature = "cli", feature = "http"))]
     pub(crate) fn row<N: Serialize>(&self, node: N) -> OutcomeRow<'_, N> {
         OutcomeRow {
             node,
@@ -152,6 +155,7 @@ impl QueryOutcome {
 /// A [`QueryOutcome`] with its node's name, for JSON.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
+#[cfg(any(feature = "cli", feature = "http"))]
 pub(crate) struct OutcomeRow<'a, N> {
     node: N,
     status: &'static str,

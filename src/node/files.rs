@@ -19,9 +19,12 @@ pub(crate) mod regular_file;
 mod replace;
 
 use self::place::ResolvedPath;
+#[cfg(feature = "cli")]
 pub(crate) use self::place::Target;
 pub(crate) use self::regular_file::at;
-pub(crate) use self::replace::{Access, replace, try_replacing};
+#[cfg(feature = "cli")]
+pub(crate) use self::replace::try_replacing;
+pub(crate) use self::replace::{Access, replace};
 
 use super::keeper::FileKeeper;
 use crate::model::Tags;
@@ -241,6 +244,7 @@ fn lock(file: File) -> io::Result<File> {
 }
 
 /// Checks that no other agent has locked the snapshot at `path`, if the file exists.
+#[cfg(feature = "cli")]
 pub(crate) fn try_locking(path: &Path) -> io::Result<()> {
     match regular_file::open(path, OpenOptions::new().read(true)) {
         Ok(file) => lock(file).map(drop),

@@ -20,6 +20,7 @@ mod server;
 
 pub use exit::{END_SIGNALS, Exit, RunError};
 pub use handle::{Handle, HandleError, Reply};
+#[cfg(feature = "cli")]
 pub(crate) use server::exposure;
 pub use server::{Server, ServerError};
 
@@ -388,6 +389,7 @@ impl<C: Cluster> Node<C> {
 
     /// Continues a client's in-progress list or stream. Returns whether there was one, in which case the client's requests must
     /// wait.
+    #[cfg_attr(not(feature = "http"), expect(unused_variables))]
     fn continue_sending(
         &mut self,
         now: Instant,
@@ -421,6 +423,7 @@ impl<C: Cluster> Node<C> {
     }
 
     /// Returns the memory used by a client's partially received request outside its inbox, in bytes.
+    #[cfg_attr(not(feature = "http"), expect(unused_variables))]
     fn request_bytes(&self, id: SessionId, service: Service) -> usize {
         #[cfg(feature = "http")]
         if service != Service::Rpc
@@ -611,6 +614,7 @@ impl<C: Cluster> Node<C> {
     }
 
     /// Passes a report of lost events on to clients and the program.
+    #[cfg_attr(not(feature = "http"), expect(unused_variables))]
     pub(crate) fn publish_loss(&mut self, now: Instant, sender: NodeName, count: u64) {
         self.rpc.publish_loss(&mut self.sessions, &sender, count);
         #[cfg(feature = "http")]

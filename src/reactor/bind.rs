@@ -30,6 +30,7 @@ pub(crate) fn udp_socket(addr: SocketAddr) -> io::Result<UdpSocket> {
 }
 
 /// Returns the source address of the default route, in the same address family as `any`.
+#[cfg(feature = "serf")]
 pub(crate) fn outward_ip(any: IpAddr) -> io::Result<IpAddr> {
     // These addresses are reserved for documentation, so only a default route matches them.
     let far = match any {
@@ -40,6 +41,7 @@ pub(crate) fn outward_ip(any: IpAddr) -> io::Result<IpAddr> {
 }
 
 /// Returns the source address that the host uses to reach `to`. Connecting a UDP socket sends no packets.
+#[cfg(feature = "serf")]
 pub(crate) fn source_ip(any: IpAddr, to: IpAddr) -> io::Result<IpAddr> {
     let socket = std::net::UdpSocket::bind((any, 0))?;
     socket.connect((to, 9))?;
@@ -136,6 +138,7 @@ pub(crate) fn with_zone(addr: SocketAddr, zone: u32) -> SocketAddr {
 }
 
 /// Maximum number of local addresses listed in an error message.
+#[cfg(feature = "cli")]
 const NAMED_MAX: usize = 16;
 /// By default, only root may bind ports below this number.
 const PRIVILEGED_BELOW: u16 = 1024;

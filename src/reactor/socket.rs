@@ -13,7 +13,10 @@ use mio::net::UnixStream;
 use mio::net::{TcpStream, UdpSocket};
 use mio::{Interest, Registry, Token};
 
-use super::bind::{self, ListenError};
+use super::bind;
+#[cfg(any(feature = "cli", feature = "dns"))]
+use super::bind::ListenError;
+#[cfg(any(feature = "cli", feature = "dns"))]
 use crate::util::address::{AddrParts, RpcAddr};
 
 /// Whether a short read or write guarantees a new readiness event. On Unix it does, which saves the system call that would
@@ -174,6 +177,7 @@ impl PacketSocket {
     }
 
     /// Binds a socket for a server.
+    #[cfg(any(feature = "cli", feature = "dns"))]
     pub(crate) fn open(address: &AddrParts) -> Result<Self, ListenError> {
         let bound = address.resolve().and_then(Self::bind);
         bound.map_err(|source| ListenError::new(RpcAddr::Tcp(address.clone()), source))

@@ -24,8 +24,10 @@ pub(crate) enum FilterError {
 /// A condition that a member must satisfy.
 #[derive(Debug)]
 enum Condition {
+    #[cfg(feature = "http")]
     Coordinate,
     /// See [`port_of`].
+    #[cfg(feature = "http")]
     Port(Box<str>),
     Tag(Box<str>, Expression),
     Status(Expression),
@@ -33,6 +35,7 @@ enum Condition {
 }
 
 /// Parses the member's `tag` as a port. If the member has no such tag, parses `tag` itself.
+#[cfg(feature = "http")]
 pub(crate) fn port_of(member: &Member, tag: &str) -> Option<u16> {
     member.tags.get(tag).unwrap_or(tag).parse().ok()
 }
@@ -73,17 +76,20 @@ impl MemberFilter {
     }
 
     /// Selects members whose coordinate is known.
+    #[cfg(feature = "http")]
     pub(crate) fn with_coordinate() -> Self {
         Self::new(vec![Condition::Coordinate], Budget::request())
     }
 
     /// Selects only members with a [port](port_of).
+    #[cfg(feature = "http")]
     pub(crate) fn and_port(mut self, tag: &str) -> Self {
         // Check the cheapest condition first.
         self.conditions.insert(0, Condition::Port(tag.into()));
         self
     }
 
+    #[cfg_attr(not(feature = "http"), expect(unused_variables))]
     pub(crate) fn matches(
         &mut self,
         cluster: &dyn Cluster,
@@ -91,8 +97,11 @@ impl MemberFilter {
     ) -> Result<bool, OverBudget> {
         for condition in &self.conditions {
             let (text, pattern) = match condition {
+                #[cfg(feature = "http")]
                 Condition::Coordinate if cluster.coordinate(&member.name).is_some() => continue,
+                #[cfg(feature = "http")]
                 Condition::Port(tag) if port_of(member, tag).is_some() => continue,
+                #[cfg(feature = "http")]
                 Condition::Coordinate | Condition::Port(_) => return Ok(false),
                 Condition::Tag(tag, pattern) => {
                     let steps = STEPS_PER_TAG * (1 + member.tags.len());

@@ -29,11 +29,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-pub(crate) use self::connections::{Access, Expect, Part, Pause, RequestId};
+pub(crate) use self::connections::{Access, Expect, RequestId};
 pub use self::connections::{
     Connections, FAILED_AUTHS_MAX, Flushed, GatherBuffer, OUTBOX_HIGH_WATER_BYTES, Peer, Service,
     SessionId,
 };
+#[cfg(feature = "http")]
+pub(crate) use self::connections::{Part, Pause};
 use self::lists::Lists;
 #[cfg(feature = "http")]
 pub(crate) use self::metrics::{MetricKind, MetricValue, MetricsFormat};

@@ -37,6 +37,7 @@ struct ClientStreams {
 }
 
 static ALL: EventFilter = EventFilter::All;
+#[cfg(feature = "http")]
 static ALL_USER: EventFilter = EventFilter::User(None);
 static ALL_QUERIES: EventFilter = EventFilter::Query(None);
 
@@ -59,6 +60,7 @@ impl Subscriptions {
     }
 
     /// Returns the clients that have streams.
+    #[cfg(feature = "http")]
     pub(crate) fn clients(&self) -> impl Iterator<Item = SessionId> {
         self.clients.keys().copied()
     }
@@ -133,6 +135,7 @@ impl Subscriptions {
 
     /// Returns the streams that match any of `topics`, without duplicates. An event's topic is the narrowest filter that matches
     /// it.
+    #[cfg(feature = "http")]
     pub(crate) fn find_topics<'a>(
         &self,
         topics: impl IntoIterator<Item = &'a EventFilter>,

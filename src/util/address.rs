@@ -230,6 +230,7 @@ impl RpcAddr {
     }
 
     /// Returns the TCP address, on systems without Unix sockets.
+    #[cfg(any(feature = "client", feature = "reactor"))]
     pub(crate) fn tcp(&self) -> io::Result<&AddrParts> {
         match self {
             Self::Tcp(address) => Ok(address),

@@ -200,11 +200,13 @@ impl LogRing {
 
     /// Sets the callback that is invoked for the first line after each [`watch`](Self::watch). Only the first call has an
     /// effect.
+    #[cfg(feature = "reactor")]
     pub(crate) fn set_waker(&self, wake: Wake) {
         let _ = self.waker.set(wake);
     }
 
     /// Sets the most verbose level requested by any monitor, or `None` if there are no monitors.
+    #[cfg(feature = "reactor")]
     pub(crate) fn follow(&self, level: Option<Level>) {
         let level = level.map_or(0, |level| level as u8);
         self.followed.store(level, Ordering::Relaxed);
@@ -212,11 +214,13 @@ impl LogRing {
 
     /// Arms the waker before the event loop sleeps. To avoid a lost wakeup, the caller must check
     /// [`next_number`](Self::next_number) again afterward.
+    #[cfg(feature = "reactor")]
     pub(crate) fn watch(&self) {
         self.watched.store(true, Ordering::SeqCst);
     }
 
     /// Disarms the waker while the event loop is running.
+    #[cfg(feature = "reactor")]
     pub(crate) fn unwatch(&self) {
         self.watched.store(false, Ordering::SeqCst);
     }

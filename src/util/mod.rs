@@ -4,8 +4,6 @@
 pub(crate) mod backoff;
 #[cfg(any(feature = "client", feature = "reactor"))]
 pub(crate) mod keepalive;
-pub(crate) mod printable;
-pub(crate) mod queue;
 pub(crate) mod sort;
 #[cfg(feature = "serf")]
 pub(crate) mod token_bucket;
@@ -16,11 +14,13 @@ pub mod log_ring;
 #[cfg(any(feature = "client", feature = "reactor"))]
 pub mod secret;
 
-// Public for tests, benches and fuzzing.
+// Public for tests, benchmarks and fuzzing, or because each Cargo feature uses a different part of the module.
 #[cfg(any(feature = "reactor", feature = "serf"))]
 pub mod expression;
 pub mod lossless;
 pub mod msgpack;
+pub mod printable;
+pub mod queue;
 #[cfg(any(feature = "reactor", feature = "serf"))]
 pub mod timer_wheel;
 pub mod work;

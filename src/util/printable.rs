@@ -14,19 +14,19 @@ use std::fmt::{self, Write};
 use crate::util::lossless;
 
 /// Escapes text that may span multiple lines.
-pub(crate) fn text(text: &str) -> Cow<'_, str> {
+pub fn text(text: &str) -> Cow<'_, str> {
     escaped(text, |char, next| {
         matches!(char, '\n' | '\t') || char == '\r' && next == Some('\n')
     })
 }
 
 /// Escapes text that must stay on a single line.
-pub(crate) fn line(text: &str) -> Cow<'_, str> {
+pub fn line(text: &str) -> Cow<'_, str> {
     escaped(text, |char, _| char == '\t')
 }
 
 /// Escapes a log entry. Indented continuation lines are allowed because they cannot be mistaken for new entries.
-pub(crate) fn entry(text: &str) -> Cow<'_, str> {
+pub fn entry(text: &str) -> Cow<'_, str> {
     escaped(text, |char, next| {
         char == '\t' || char == '\n' && next == Some('\t')
     })
@@ -34,12 +34,12 @@ pub(crate) fn entry(text: &str) -> Cow<'_, str> {
 
 /// Escapes text for a fixed-width table cell.
 #[cfg(feature = "top")]
-pub(crate) fn cell(text: &str) -> Cow<'_, str> {
+pub fn cell(text: &str) -> Cow<'_, str> {
     escaped(text, |_, _| false)
 }
 
 /// Escapes bytes that are expected to be text, possibly spanning multiple lines.
-pub(crate) fn bytes(bytes: &[u8]) -> String {
+pub fn bytes(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         out.push_str(&text(&lossless::from_bytes(chunk.valid().as_bytes())));
@@ -51,7 +51,7 @@ pub(crate) fn bytes(bytes: &[u8]) -> String {
 }
 
 /// Formats bytes as text lazily, so that suppressed log lines do not pay for the conversion.
-pub(crate) struct Lossy<'a>(pub(crate) &'a [u8]);
+pub struct Lossy<'a>(pub &'a [u8]);
 
 impl fmt::Debug for Lossy<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -60,7 +60,7 @@ impl fmt::Debug for Lossy<'_> {
 }
 
 /// Quotes a string like Go's `%q` and `%#v`.
-pub(crate) fn quoted(text: &str) -> String {
+pub fn quoted(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 2);
     out.push('"');
     for char in text.chars() {
@@ -112,7 +112,7 @@ fn is_dangerous(char: char) -> bool {
 }
 
 /// Whether a terminal interprets the character instead of displaying it.
-pub(crate) fn is_control(char: char) -> bool {
+pub fn is_control(char: char) -> bool {
     char.is_control() || matches!(char, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 const KEPT: usize = 64;
 
 /// Pops the front item. If the queue is empty and has excess capacity, frees its allocation.
-pub(crate) fn pop_and_shrink<T>(queue: &mut VecDeque<T>) -> Option<T> {
+pub fn pop_and_shrink<T>(queue: &mut VecDeque<T>) -> Option<T> {
     let next = queue.pop_front();
     if next.is_none() && queue.capacity() > KEPT {
         *queue = VecDeque::new();

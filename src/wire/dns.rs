@@ -13,51 +13,51 @@ use std::hash::{Hash, Hasher};
 use std::net::IpAddr;
 
 /// The size of a header, in bytes. The first question follows it.
-pub(crate) const HEADER_BYTES: usize = 12;
+pub const HEADER_BYTES: usize = 12;
 /// Maximum length of an uncompressed name in wire format, in bytes.
-pub(crate) const NAME_BYTES_MAX: usize = 255;
+pub const NAME_BYTES_MAX: usize = 255;
 /// Maximum length of a label, in bytes.
-pub(crate) const LABEL_BYTES_MAX: usize = 63;
+pub const LABEL_BYTES_MAX: usize = 63;
 /// Maximum number of compression pointers in a name. A legitimate name has fewer pointers than labels.
 const POINTERS_MAX: usize = NAME_BYTES_MAX / 2;
 /// The top two bits of a compression pointer. The other 14 bits are the offset at which the name continues.
 const POINTER: u16 = 0xc000;
 
 /// The `IN` class.
-pub(crate) const INTERNET: u16 = 1;
+pub const INTERNET: u16 = 1;
 /// The `ANY` class, valid only in questions.
-pub(crate) const ANY_CLASS: u16 = 255;
+pub const ANY_CLASS: u16 = 255;
 
 /// Record types, plus the `ANY` query type.
-pub(crate) mod kind {
-    pub(crate) const A: u16 = 1;
-    pub(crate) const SOA: u16 = 6;
-    pub(crate) const PTR: u16 = 12;
-    pub(crate) const TXT: u16 = 16;
-    pub(crate) const AAAA: u16 = 28;
-    pub(crate) const SRV: u16 = 33;
-    pub(crate) const OPT: u16 = 41;
-    pub(crate) const ANY: u16 = 255;
+pub mod kind {
+    pub const A: u16 = 1;
+    pub const SOA: u16 = 6;
+    pub const PTR: u16 = 12;
+    pub const TXT: u16 = 16;
+    pub const AAAA: u16 = 28;
+    pub const SRV: u16 = 33;
+    pub const OPT: u16 = 41;
+    pub const ANY: u16 = 255;
 }
 
 /// Header flag bits.
-pub(crate) mod flag {
-    pub(crate) const RESPONSE: u16 = 0x8000;
-    pub(crate) const OPCODE: u16 = 0x7800;
-    pub(crate) const AUTHORITATIVE: u16 = 0x0400;
-    pub(crate) const TRUNCATED: u16 = 0x0200;
-    pub(crate) const RECURSION_DESIRED: u16 = 0x0100;
-    pub(crate) const RCODE: u16 = 0x000f;
+pub mod flag {
+    pub const RESPONSE: u16 = 0x8000;
+    pub const OPCODE: u16 = 0x7800;
+    pub const AUTHORITATIVE: u16 = 0x0400;
+    pub const TRUNCATED: u16 = 0x0200;
+    pub const RECURSION_DESIRED: u16 = 0x0100;
+    pub const RCODE: u16 = 0x000f;
 }
 
 /// A domain name in uncompressed wire format: length-prefixed labels followed by a zero byte. Names preserve case but compare
 /// case-insensitively.
 #[derive(Debug, Clone)]
-pub(crate) struct Name(Vec<u8>);
+pub struct Name(Vec<u8>);
 
 impl Name {
     /// Builds a name from labels. Returns `None` if a label is empty or too long, or if the whole name is too long.
-    pub(crate) fn new<'a>(labels: impl IntoIterator<Item = &'a [u8]>) -> Option<Self> {
+    pub fn new<'a>(labels: impl IntoIterator<Item = &'a [u8]>) -> Option<Self> {
         let mut name = Vec::new();
         for label in labels {
             let length = u8::try_from(label.len()).ok();
@@ -69,16 +69,16 @@ impl Name {
     }
 
     /// Returns the root name, which has no labels.
-    pub(crate) fn root() -> Self {
+    pub fn root() -> Self {
         Self(vec![0])
     }
 
     /// Parses a dotted name, with the same limits as `new`.
-    pub(crate) fn from_text(text: &str) -> Option<Self> {
+    pub fn from_text(text: &str) -> Option<Self> {
         Self::new(text.split('.').map(str::as_bytes))
     }
 
-    pub(crate) fn labels(&self) -> impl Iterator<Item = &[u8]> {
+    pub fn labels(&self) -> impl Iterator<Item = &[u8]> {
         let mut rest = &self.0[..];
         std::iter::from_fn(move || {
             let (length, after) = rest.split_first().filter(|(length, _)| **length > 0)?;
@@ -89,17 +89,17 @@ impl Name {
     }
 
     /// Returns the name in wire format.
-    pub(crate) fn as_bytes(&self) -> &[u8] {
+    pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
     /// Returns the length in wire format, in bytes.
-    pub(crate) const fn len(&self) -> usize {
+    pub const fn wire_len(&self) -> usize {
         self.0.len()
     }
 
     /// Whether this name is a strict subdomain of `parent`.
-    pub(crate) fn is_below(&self, parent: &Self) -> bool {
+    pub fn is_below(&self, parent: &Self) -> bool {
         let mut at = 0;
         let mut starts = self.labels().map(|label| {
             at += 1 + label.len();
@@ -129,7 +129,7 @@ impl Hash for Name {
 
 /// The data (RDATA) of a resource record.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Data<'a> {
+pub enum Data<'a> {
     /// A or AAAA.
     Address(IpAddr),
     /// PTR.
@@ -147,7 +147,7 @@ pub(crate) enum Data<'a> {
 
 impl Data<'_> {
     /// The type of the record.
-    pub(crate) const fn kind(&self) -> u16 {
+    pub const fn kind(&self) -> u16 {
         match self {
             Self::Address(IpAddr::V4(_)) => kind::A,
             Self::Address(IpAddr::V6(_)) => kind::AAAA,
@@ -158,12 +158,12 @@ impl Data<'_> {
     }
 
     /// Returns the length in wire format, in bytes.
-    pub(crate) fn len(&self) -> usize {
+    pub fn wire_len(&self) -> usize {
         match self {
             Self::Address(IpAddr::V4(_)) => 4,
             Self::Address(IpAddr::V6(_)) => 16,
-            Self::Pointer(name) => name.len(),
-            Self::Service { target, .. } => 6 + target.len(),
+            Self::Pointer(name) => name.wire_len(),
+            Self::Service { target, .. } => 6 + target.wire_len(),
             Self::Other(_, bytes) => bytes.len(),
         }
     }
@@ -194,41 +194,41 @@ impl Data<'_> {
 
 /// A message header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Header {
-    pub(crate) id: u16,
+pub struct Header {
+    pub id: u16,
     /// See [`flag`].
-    pub(crate) flags: u16,
+    pub flags: u16,
     /// The sender's claimed number of questions, answers, authority records and additional records.
-    pub(crate) counts: [u16; 4],
+    pub counts: [u16; 4],
 }
 
 /// A question.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Question {
-    pub(crate) name: Name,
-    pub(crate) kind: u16,
-    pub(crate) class: u16,
+pub struct Question {
+    pub name: Name,
+    pub kind: u16,
+    pub class: u16,
 }
 
 /// A resource record.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Record<'a> {
-    pub(crate) name: Name,
-    pub(crate) class: u16,
+pub struct Record<'a> {
+    pub name: Name,
+    pub class: u16,
     /// Time to live, in seconds.
-    pub(crate) ttl: u32,
-    pub(crate) data: Data<'a>,
+    pub ttl: u32,
+    pub data: Data<'a>,
 }
 
 /// A sequential message parser. Once a method returns `None`, the rest of the message cannot be parsed.
 #[derive(Debug, Clone)]
-pub(crate) struct Reader<'a> {
+pub struct Reader<'a> {
     message: &'a [u8],
     at: usize,
 }
 
 impl<'a> Reader<'a> {
-    pub(crate) fn new(message: &'a [u8]) -> Option<(Header, Self)> {
+    pub fn new(message: &'a [u8]) -> Option<(Header, Self)> {
         let mut reader = Self { message, at: 0 };
         let header = Header {
             id: reader.number()?,
@@ -243,7 +243,7 @@ impl<'a> Reader<'a> {
         Some((header, reader))
     }
 
-    pub(crate) fn question(&mut self) -> Option<Question> {
+    pub fn question(&mut self) -> Option<Question> {
         Some(Question {
             name: self.name()?,
             kind: self.number()?,
@@ -251,7 +251,7 @@ impl<'a> Reader<'a> {
         })
     }
 
-    pub(crate) fn record(&mut self) -> Option<Record<'a>> {
+    pub fn record(&mut self) -> Option<Record<'a>> {
         let (name, kind, class) = (self.name()?, self.number()?, self.number()?);
         let ttl = u32::from(self.number()?) << 16 | u32::from(self.number()?);
         let length = usize::from(self.number()?);
@@ -329,7 +329,7 @@ impl<'a> Reader<'a> {
 
 /// The message section that a record belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Section {
+pub enum Section {
     Answer = 1,
     Authority,
     Additional,
@@ -337,7 +337,7 @@ pub(crate) enum Section {
 
 /// The owner name of a record.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Owner<'a> {
+pub enum Owner<'a> {
     Name(&'a Name),
     /// A compression pointer to the name at this offset in the message.
     At(u16),
@@ -345,7 +345,7 @@ pub(crate) enum Owner<'a> {
 
 /// Builds a size-limited message. Questions must be written first, followed by records in section order.
 #[derive(Debug)]
-pub(crate) struct Writer {
+pub struct Writer {
     bytes: Vec<u8>,
     bytes_max: usize,
     counts: [u16; 4],
@@ -353,7 +353,7 @@ pub(crate) struct Writer {
 
 impl Writer {
     /// Starts a message of at most `bytes_max` bytes.
-    pub(crate) fn new(id: u16, flags: u16, bytes_max: usize) -> Self {
+    pub fn new(id: u16, flags: u16, bytes_max: usize) -> Self {
         let mut bytes = vec![0; HEADER_BYTES];
         bytes.splice(
             ..4,
@@ -371,13 +371,13 @@ impl Writer {
     }
 
     /// Returns the remaining capacity, in bytes.
-    pub(crate) fn room(&self) -> usize {
+    pub fn room(&self) -> usize {
         self.bytes_max.saturating_sub(self.bytes.len())
     }
 
     /// Adds a question. Returns whether it fits.
-    pub(crate) fn question(&mut self, question: &Question) -> bool {
-        let fits = question.name.len() + 4 <= self.room();
+    pub fn question(&mut self, question: &Question) -> bool {
+        let fits = question.name.wire_len() + 4 <= self.room();
         if fits {
             self.bytes.extend(&question.name.0);
             self.numbers(&[question.kind, question.class]);
@@ -387,7 +387,7 @@ impl Writer {
     }
 
     /// Adds a record. Returns whether it fits.
-    pub(crate) fn record(
+    pub fn record(
         &mut self,
         section: Section,
         owner: Owner<'_>,
@@ -395,7 +395,7 @@ impl Writer {
         ttl: u32,
         data: &Data<'_>,
     ) -> bool {
-        let length = data.len();
+        let length = data.wire_len();
         let fits = record_bytes(owner, data) <= self.room();
         if fits {
             match owner {
@@ -416,24 +416,24 @@ impl Writer {
     }
 
     /// Returns the offset of `name`, which must end the last record, if a [pointer](Owner::At) can reach that offset.
-    pub(crate) fn offset_of_trailing_name(&self, name: &Name) -> Option<u16> {
-        let place = u16::try_from(self.bytes.len() - name.len()).ok()?;
+    pub fn offset_of_trailing_name(&self, name: &Name) -> Option<u16> {
+        let place = u16::try_from(self.bytes.len() - name.wire_len()).ok()?;
         (place & POINTER == 0).then_some(place)
     }
 
     /// Raises the size limit by `bytes`.
-    pub(crate) const fn raise_limit(&mut self, bytes: usize) {
+    pub const fn raise_limit(&mut self, bytes: usize) {
         self.bytes_max += bytes;
     }
 
     /// Sets flag bits in the header.
-    pub(crate) fn set_flags(&mut self, flags: u16) {
+    pub fn set_flags(&mut self, flags: u16) {
         for (byte, bits) in self.bytes.iter_mut().skip(2).zip(flags.to_be_bytes()) {
             *byte |= bits;
         }
     }
 
-    pub(crate) fn finish(mut self) -> Vec<u8> {
+    pub fn finish(mut self) -> Vec<u8> {
         let counts = self.counts.map(u16::to_be_bytes);
         self.bytes
             .splice(4..HEADER_BYTES, counts.as_flattened().iter().copied());
@@ -448,10 +448,10 @@ impl Writer {
 }
 
 /// Returns the length of a record in wire format, in bytes.
-pub(crate) fn record_bytes(owner: Owner<'_>, data: &Data<'_>) -> usize {
+pub fn record_bytes(owner: Owner<'_>, data: &Data<'_>) -> usize {
     let owner = match owner {
-        Owner::Name(name) => name.len(),
+        Owner::Name(name) => name.wire_len(),
         Owner::At(_) => 2,
     };
-    owner + 10 + data.len()
+    owner + 10 + data.wire_len()
 }

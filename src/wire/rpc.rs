@@ -10,6 +10,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::model::{self, MemberStatus, VersionRange};
+#[cfg(feature = "reactor")]
 use crate::util::lossless;
 use crate::util::msgpack::value::or_zero;
 pub use crate::util::msgpack::value::{Bytes, Payload, Text};
@@ -124,6 +125,7 @@ macro_rules! messages {
 impl<'a> RequestHeader<'a> {
     /// Fast path for the header encoding that nearly all clients use, at a tenth of the instructions of the general decoder.
     /// Returns the header and its length, or `None` for any other encoding.
+    #[cfg(feature = "reactor")]
     pub(crate) fn read_usual(bytes: &'a [u8]) -> Option<(Self, usize)> {
         let (&marker, rest) = bytes.strip_prefix(b"\x82\xa7Command")?.split_first()?;
         let length = (0xa0..=0xbf).contains(&marker).then_some(marker & 0x1f)?;

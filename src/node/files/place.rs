@@ -12,7 +12,7 @@
 //! | a file with several hard links | only root, the agent's user or the file's owner can write to its directory |
 
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
@@ -49,6 +49,7 @@ pub(super) struct ResolvedPath {
 /// The identity of the file that a path refers to. All paths and links to the same file compare equal, even if the file does not
 /// exist yet.
 #[derive(Debug, PartialEq, Eq)]
+#[cfg(feature = "cli")]
 pub(crate) enum Target {
     /// The file's device and inode numbers.
     File(u64, u64),
@@ -56,13 +57,14 @@ pub(crate) enum Target {
     Missing(u64, u64, OsString),
 }
 
+#[cfg(feature = "cli")]
 impl Target {
     /// Identifies the file at `path` without opening it.
     ///
     /// # Errors
     /// Fails if the directory does not exist or a system call fails.
     pub(crate) fn of(path: &Path) -> io::Result<Self> {
-        match fs::metadata(path) {
+        match path.metadata() {
             Ok(file) => Ok(Self::File(file.dev(), file.ino())),
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 let place = ResolvedPath::find(path)?;

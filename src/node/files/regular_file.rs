@@ -5,15 +5,19 @@
 //! followed, because the operator chooses these paths. See [`replace`](super::replace()) for writing.
 
 use std::fs::{self, File, FileType, OpenOptions};
-use std::io::{self, Read};
-use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
+use std::io;
+use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::Path;
+#[cfg(feature = "cli")]
+use std::{io::Read, os::unix::fs::MetadataExt};
 
 use rustix::fs::OFlags;
 
 /// Maximum size of a file that is read whole, in bytes. Even a configuration with thousands of tags or handlers is far smaller.
+#[cfg(feature = "cli")]
 pub(crate) const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// The UTF-8 byte order mark. Some editors add it, but none of the formats that the agent reads allows it.
+#[cfg(feature = "cli")]
 const UTF8_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// Opens a regular file with the given options.
@@ -36,11 +40,13 @@ pub(crate) fn open(path: &Path, options: &OpenOptions) -> io::Result<File> {
 ///
 /// # Errors
 /// Fails if the path does not refer to a regular file, or if the file is too large or cannot be read.
+#[cfg(feature = "cli")]
 pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
     read_all(open(path, OpenOptions::new().read(true))?)
 }
 
 /// Reads a file of at most [`FILE_BYTES_MAX`], stripping a leading byte order mark.
+#[cfg(feature = "cli")]
 pub(crate) fn read_all(file: File) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
@@ -58,12 +64,14 @@ pub(crate) fn read_all(file: File) -> io::Result<Vec<u8>> {
 ///
 /// # Errors
 /// Fails like [`read`], or if the file is not valid UTF-8.
+#[cfg(feature = "cli")]
 pub(crate) fn read_to_string(path: &Path) -> io::Result<String> {
     String::from_utf8(read(path)?)
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error.utf8_error()))
 }
 
 /// Returns a warning, including a command that fixes the problem, if the mode bits make a file with secrets world-readable.
+#[cfg(feature = "cli")]
 pub(crate) fn warning_if_public(path: &Path) -> Option<String> {
     let place = path.canonicalize().ok()?;
     let allows = |path: &Path, bits: u32| {
@@ -78,6 +86,7 @@ pub(crate) fn warning_if_public(path: &Path) -> Option<String> {
 }
 
 /// Quotes a path for use as a shell argument.
+#[cfg(feature = "cli")]
 pub(crate) fn shell_word(path: &Path) -> String {
     let text = path.display().to_string();
     let is_plain = |char: char| char.is_alphanumeric() || "/._-+".contains(char);

@@ -43,6 +43,7 @@ pub(crate) enum Access {
     /// Only the owner may read and write.
     Secret = 0o600,
     /// Readable by all users, subject to the umask, and writable only by the owner.
+    #[cfg(feature = "cli")]
     Public = 0o644,
 }
 
@@ -83,6 +84,7 @@ fn has_content(file: &File, bytes: &[u8]) -> bool {
 }
 
 /// Checks whether a file could be [replaced](replace), by creating and removing a temporary sibling.
+#[cfg(feature = "cli")]
 pub(crate) fn try_replacing(path: &Path) -> io::Result<()> {
     let place = ResolvedPath::find(path)?;
     let old = place.open_old()?;

@@ -249,6 +249,7 @@ impl Connections {
 
     /// Records an authorized request from an HTTP or DNS client, which resets its idle timeout. HTTP clients count toward the
     /// client limit, and a rejected client may retry.
+    #[cfg(any(feature = "dns", feature = "http"))]
     pub(crate) fn permit(&mut self, id: SessionId) -> Result<(), TooManyClients> {
         if self.service(id) == Some(Service::Http) {
             self.grant(id)?;

@@ -97,6 +97,10 @@ pub(crate) enum Expect {
 
 /// The reason a client's requests are paused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[cfg_attr(
+    not(feature = "http"),
+    expect(dead_code, reason = "some variants are only for HTTP")
+)]
 pub(crate) enum Pause {
     /// An operation is in progress.
     Operation(OperationId),

@@ -24,11 +24,11 @@ pub struct Scanner {
 }
 
 /// A parsed item header.
-pub(crate) struct Head {
+pub struct Head {
     /// Length of the header and its data, excluding nested items, in bytes.
-    pub(crate) skip: usize,
+    pub skip: usize,
     /// Number of nested items.
-    pub(crate) items: usize,
+    pub items: usize,
 }
 
 impl Scanner {
@@ -64,7 +64,7 @@ impl Scanner {
 
 /// Parses the item header at the start of `bytes`. Returns `None` if the header is incomplete.
 #[inline]
-pub(crate) fn item_head(bytes: &[u8]) -> Option<Head> {
+pub fn item_head(bytes: &[u8]) -> Option<Head> {
     let &marker = bytes.first()?;
     let leaf = |skip| Some(Head { skip, items: 0 });
     // Length fields are big-endian and directly follow the marker.
@@ -110,7 +110,7 @@ pub(crate) fn item_head(bytes: &[u8]) -> Option<Head> {
 /// empty contents. Returns `None` for any other type or an incomplete item.
 ///
 /// This is intended for untrusted lists, which can contain thousands of items.
-pub(crate) fn split_text(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+pub fn split_text(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let head_bytes = match bytes.first()? {
         // Fixstr and nil.
         0xa0..=0xc0 => 1,

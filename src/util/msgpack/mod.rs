@@ -18,9 +18,7 @@ const DEPTH_MAX: usize = 16;
 ///
 /// Use this for all untrusted input. Unlike `rmp_serde::from_slice`, it limits nesting tightly enough to rule out a stack
 /// overflow.
-pub(crate) fn decode<'a, T: Deserialize<'a>>(
-    bytes: &'a [u8],
-) -> Result<T, rmp_serde::decode::Error> {
+pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, rmp_serde::decode::Error> {
     let mut deserializer = rmp_serde::Deserializer::from_read_ref(bytes);
     deserializer.set_max_depth(DEPTH_MAX);
     T::deserialize(&mut deserializer)
@@ -53,7 +51,7 @@ pub fn write<T: Serialize + ?Sized>(
 }
 
 /// Appends a value in the legacy gossip encoding ([`RawWriter`]). Structs become maps keyed by field name.
-pub(crate) fn write_raw<T: Serialize + ?Sized>(out: &mut Vec<u8>, value: &T) {
+pub fn write_raw<T: Serialize + ?Sized>(out: &mut Vec<u8>, value: &T) {
     let start = out.len();
     // All gossip messages are representable, and writing to a `Vec` cannot fail.
     let written = rmp_serde::encode::write_named(out, value);
