@@ -28,17 +28,20 @@ mod tests;
 use std::collections::HashSet;
 use std::net::IpAddr;
 
+use domain::base::iana::{Rcode, Rtype};
+use domain::base::{HeaderSection, RecordData, Serial, Ttl};
+use domain::rdata::{Soa, Srv};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
 use self::index::{Candidates, Index};
 use self::name::{Place, QueryName};
-use self::request::{ASKED, NAME_ERROR, REFUSED, Request};
+use self::request::Request;
 use crate::cluster::Cluster;
 use crate::model::{InvalidField, Member, MemberStatus};
 use crate::sessions::{SessionId, Sessions};
 use crate::util::lossless;
-use crate::wire::dns::{Data, INTERNET, Name, Owner, Section, flag, kind, record_bytes};
+use crate::wire::dns::{CompressedRecord, Data, Name, labels, name_from_labels, name_from_text};
 
 /// Maximum UDP payload size in either direction, in bytes. This avoids fragmentation on typical paths (DNS Flag Day 2020).
 pub const PACKET_BYTES_MAX: usize = 1232;
@@ -46,8 +49,10 @@ pub const PACKET_BYTES_MAX: usize = 1232;
 pub const AMPLIFICATION_MAX: usize = 8;
 /// Maximum length of the domain, in bytes. The rest of a name's 255 bytes is left for the member's name.
 const DOMAIN_BYTES_MAX: usize = 100;
-/// The SOA refresh, retry and expire times, in seconds. They only matter to secondary servers, and this zone has none.
-const REFRESH: u32 = 3600;
+/// The SOA refresh, retry and expire times. They only matter to secondary servers, and this zone has none.
+const REFRESH: Ttl = Ttl::HOUR;
+/// Offset of the question's name in a message.
+const QUESTION_OFFSET: usize = size_of::<HeaderSection>();
 
 /// How a message arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,7 +69,7 @@ pub enum Source {
 #[derive(Debug)]
 pub struct Dns {
     domain: String,
-    ttl: u32,
+    ttl: Ttl,
     rng: StdRng,
     index: Index,
 }
@@ -85,7 +90,7 @@ impl Dns {
         let domain = domain.to_ascii_lowercase();
         Ok(Self {
             domain,
-            ttl,
+            ttl: Ttl::from_secs(ttl),
             rng,
             index: Index::default(),
         })
@@ -134,54 +139,70 @@ impl Dns {
         bytes_max: usize,
         cluster: &C,
     ) -> Vec<u8> {
-        let mut answer = request.begin(bytes_max);
+        let (mut response, available) = request.begin(bytes_max);
         let name = request.name();
-        let asked = QueryName::parse(&name, &self.domain, &cluster.local().name).ok_or(REFUSED);
+        let asked =
+            QueryName::parse(&name, &self.domain, &cluster.local().name).ok_or(Rcode::REFUSED);
         let found = request.check().and(asked).and_then(|asked| {
-            let found = self.find(request, &asked, answer.room(), cluster)?;
+            let found = self.find(request, &asked, available, cluster)?;
             Ok((asked, found))
         });
-        let mut hosts = Vec::new();
-        match found {
-            Err(refusal) => answer.set_flags(refusal),
-            Ok((asked, found)) => {
-                answer.set_flags(flag::AUTHORITATIVE);
-                if !found.exists {
-                    answer.set_flags(NAME_ERROR);
-                }
-                if found.more {
-                    answer.set_flags(flag::TRUNCATED);
-                }
-                for (data, addr) in &found.records {
-                    answer.record(Section::Answer, ASKED, INTERNET, self.ttl, data);
-                    if let Data::Service { target, .. } = data {
-                        let host = answer.offset_of_trailing_name(target);
-                        hosts.extend(host.map(|host| (Owner::At(host), Data::Address(*addr))));
-                    }
-                }
-                if found.records.is_empty()
-                    && !found.more
-                    && let Some(data) = self.authority(cluster)
-                    && let Some(zone) = self.zone(request, &asked)
-                {
-                    let section = if request.wants(kind::SOA) && zone == request.question.name {
-                        Section::Answer
-                    } else {
-                        Section::Authority
-                    };
-                    answer.record(section, Owner::Name(&zone), INTERNET, self.ttl, &data);
-                }
+        let (asked, found) = match found {
+            Ok(found) => found,
+            Err(rcode) => {
+                response.header_mut().set_rcode(rcode);
+                return request.end(response.additional());
+            }
+        };
+        let header = response.header_mut();
+        header.set_aa(true);
+        header.set_tc(found.more);
+        if !found.exists {
+            header.set_rcode(Rcode::NXDOMAIN);
+        }
+        // The offset and address of each SRV target.
+        let mut targets = Vec::new();
+        for (data, addr) in &found.records {
+            if let Some(record) = CompressedRecord::new(QUESTION_OFFSET, self.ttl, data)
+                && response.push(record).is_ok()
+                && let Data::Service(srv) = data
+            {
+                targets.push((
+                    response.as_slice().len() - srv.target().len(),
+                    Data::Address(*addr),
+                ));
             }
         }
+        // A negative response is valid without its SOA record, so the record is omitted if it does not fit.
+        let is_negative = found.records.is_empty() && !found.more;
+        let mut soa = is_negative
+            .then(|| {
+                Some((
+                    self.zone(request, &asked)?,
+                    self.ttl,
+                    self.authority(cluster)?,
+                ))
+            })
+            .flatten();
+        let is_requested =
+            |zone: &Name| request.wants(Rtype::SOA) && zone == request.question.qname();
+        if let Some(soa) = soa.take_if(|(zone, ..)| is_requested(zone)) {
+            let _ = response.push(soa);
+        }
+        let mut response = response.authority();
+        if let Some(soa) = soa {
+            let _ = response.push(soa);
+        }
         // Additional records save the client further queries, but the response is complete without them.
-        for (host, address) in hosts {
-            if !answer.record(Section::Additional, host, INTERNET, self.ttl, &address) {
+        let mut response = response.additional();
+        for (offset, address) in &targets {
+            let record = CompressedRecord::new(*offset, self.ttl, address);
+            if record.is_none_or(|record| response.push(record).is_err()) {
                 break;
             }
         }
         // The OPT record goes last, because HAProxy ignores any records after it.
-        request.end(&mut answer);
-        answer.finish()
+        request.end(response)
     }
 
     /// Collects the requested records of live members, up to `bytes_max` bytes. Returns a response code as the error if this
@@ -192,7 +213,7 @@ impl Dns {
         asked: &QueryName,
         bytes_max: usize,
         cluster: &C,
-    ) -> Result<Found, u16> {
+    ) -> Result<Found, Rcode> {
         let node = match &asked.place {
             Place::Node(wanted) => Some(wanted),
             _ => None,
@@ -234,7 +255,7 @@ impl Dns {
                 if matches!(data, Data::Address(ip) if !told.insert(ip)) {
                     continue;
                 }
-                let Some(left) = room.checked_sub(record_bytes(ASKED, &data)) else {
+                let Some(left) = room.checked_sub(CompressedRecord::wire_len(&data)) else {
                     found.more = true;
                     break;
                 };
@@ -255,7 +276,7 @@ impl Dns {
             && !name::is_private(ip)
         {
             // Another server may know this address.
-            return Err(REFUSED);
+            return Err(Rcode::REFUSED);
         }
         found.records.shuffle(&mut self.rng);
         Ok(found)
@@ -266,25 +287,22 @@ impl Dns {
     /// The agent does not know which part of the reverse tree was delegated to it, and resolvers ignore an SOA record above the
     /// delegation point. Reverse lookups therefore use the smallest network that encloses the queried name.
     fn zone(&self, request: &Request, asked: &QueryName) -> Option<Name> {
-        let labels = request.question.name.labels();
+        let labels = labels(request.question.qname());
         match asked.place {
-            Place::Address(_) => Name::new(labels.skip(1)),
-            Place::Network(_) => Name::new(labels),
+            Place::Address(_) => name_from_labels(labels.skip(1)),
+            Place::Network(_) => name_from_labels(labels),
             _ => full_name("", &self.domain),
         }
     }
 
     /// Returns the SOA data, which sets the negative caching TTL.
-    fn authority<C: Cluster + ?Sized>(&self, cluster: &C) -> Option<Data<'static>> {
-        let mut data = Vec::new();
-        for inside in ["self.", "hostmaster."] {
-            data.extend(full_name(inside, &self.domain)?.as_bytes());
-        }
-        let serial = cluster.members_version() as u32;
-        for number in [serial, REFRESH, REFRESH, REFRESH, self.ttl] {
-            data.extend(number.to_be_bytes());
-        }
-        Some(Data::Other(kind::SOA, data.into()))
+    fn authority<C: Cluster + ?Sized>(&self, cluster: &C) -> Option<Soa<Name>> {
+        let server = full_name("self.", &self.domain)?;
+        let mailbox = full_name("hostmaster.", &self.domain)?;
+        let serial = Serial(cluster.members_version() as u32);
+        Some(Soa::new(
+            server, mailbox, serial, REFRESH, REFRESH, REFRESH, self.ttl,
+        ))
     }
 }
 
@@ -296,46 +314,36 @@ struct Found {
     /// Whether any member has a service-specific port tag. If so, members that have only the generic `port` tag are excluded.
     has_servers: bool,
     /// Records, each with the address of its member.
-    records: Vec<(Data<'static>, IpAddr)>,
+    records: Vec<(Data, IpAddr)>,
     /// Whether the records were truncated. The selection is deterministic, so that a load balancer that does not retry over TCP
     /// sees a stable set of servers.
     more: bool,
 }
 
 /// Returns a member's records that match the query.
-fn records(
-    request: &Request,
-    asked: &QueryName,
-    member: &Member,
-    domain: &str,
-) -> Vec<Data<'static>> {
+fn records(request: &Request, asked: &QueryName, member: &Member, domain: &str) -> Vec<Data> {
     let host = || full_name(&name::of_node(&member.name), domain);
     let mut records = Vec::new();
     if matches!(asked.place, Place::Address(_)) {
-        let host = host().filter(|_| request.wants(kind::PTR));
+        let host = host().filter(|_| request.wants(Rtype::PTR));
         records.extend(host.map(Data::Pointer));
         return records;
     }
-    if request.wants(kind::SRV)
+    if request.wants(Rtype::SRV)
         && let Some((port, _)) = asked.port(member)
-        && let below = asked.below(member).as_deref().and_then(Name::from_text)
+        && let below = asked.below(member).as_deref().and_then(name_from_text)
         && let Some(target) = below.or_else(host)
     {
-        records.push(Data::Service {
-            priority: 1,
-            weight: 1,
-            port,
-            target,
-        });
+        records.push(Data::Service(Srv::new(1, 1, port, target)));
     }
     if asked.service.is_none() {
         let address = Data::Address(member.addr.to_canonical());
-        if request.wants(address.kind()) {
+        if request.wants(address.rtype()) {
             records.push(address);
         }
         // Omit TXT records for tag lookups: a mix of several members' tags is meaningless, and some clients interpret TXT
         // records as settings.
-        if request.wants(kind::TXT) && !matches!(asked.place, Place::Tag(..)) {
+        if request.wants(Rtype::TXT) && !matches!(asked.place, Place::Tag(..)) {
             records.extend(member.tags.iter().map(|(key, value)| text(key, value)));
         }
     }
@@ -344,16 +352,10 @@ fn records(
 
 /// Builds a name within the domain, or returns `None` if it would be too long.
 fn full_name(inside: &str, domain: &str) -> Option<Name> {
-    Name::from_text(&format!("{inside}{domain}"))
+    name_from_text(&format!("{inside}{domain}"))
 }
 
-/// Encodes a tag as a `KEY=VALUE` TXT record (RFC 1464). A long tag is split into several strings, which clients concatenate.
-fn text(key: &str, value: &str) -> Data<'static> {
-    let tag = [&*lossless::to_bytes(key), b"=", &*lossless::to_bytes(value)].concat();
-    let mut text = Vec::new();
-    for part in tag.chunks(u8::MAX.into()) {
-        text.push(part.len() as u8);
-        text.extend(part);
-    }
-    Data::Other(kind::TXT, text.into())
+/// Encodes a tag as a `KEY=VALUE` TXT record (RFC 1464).
+fn text(key: &str, value: &str) -> Data {
+    Data::text(&[&*lossless::to_bytes(key), b"=", &*lossless::to_bytes(value)].concat())
 }

@@ -8,10 +8,14 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 
+use domain::base::iana::{Class, Opcode, Rcode, Rtype};
+use domain::base::{RecordData, Ttl};
+use domain::rdata::Srv;
+
 use super::{MdnsError, PACKET_BYTES_MAX};
 use crate::wire::dns::{
-    ANY_CLASS, Data, INTERNET, LABEL_BYTES_MAX, NAME_BYTES_MAX, Name, Owner, Question, Reader,
-    Record, Section, Writer, flag, kind,
+    Data, LABEL_BYTES_MAX, NAME_BYTES_MAX, Name, Question, Reader, Record, labels,
+    name_from_labels, name_from_text, start_message,
 };
 
 /// Maximum number of questions parsed per packet.
@@ -40,22 +44,22 @@ pub(super) struct Service {
     instance: Name,
     addr: SocketAddr,
     /// Ordered so that each record is followed by the records that are usually requested next.
-    records: Vec<(Name, Data<'static>)>,
+    records: Vec<(Name, Data)>,
 }
 
 /// A received packet.
 #[derive(Debug)]
-pub(super) enum Packet<'a> {
-    Query(Query<'a>),
-    Response(Vec<Record<'a>>),
+pub(super) enum Packet {
+    Query(Query),
+    Response(Vec<Record>),
 }
 
 /// A query's questions and known answers.
 #[derive(Debug)]
-pub(super) struct Query<'a> {
+pub(super) struct Query {
     id: u16,
     questions: Vec<Question>,
-    known: Vec<Record<'a>>,
+    known: Vec<Record>,
 }
 
 /// The local records that a query requests.
@@ -68,16 +72,23 @@ pub(super) struct Asked {
 }
 
 /// Parses as much of a packet as is needed. Returns `None` if the packet is not valid multicast DNS.
-pub(super) fn parse(payload: &[u8]) -> Option<Packet<'_>> {
-    let (header, mut reader) = Reader::new(payload)?;
-    if header.flags & (flag::OPCODE | flag::RCODE) != 0 {
+pub(super) fn parse(payload: &[u8]) -> Option<Packet> {
+    let (section, mut reader) = Reader::new(payload)?;
+    let (header, counts) = (section.header(), section.counts());
+    if header.opcode() != Opcode::QUERY || header.rcode() != Rcode::NOERROR {
         return None;
     }
-    let [questions, answers, more @ ..] = header.counts.map(usize::from);
+    let [questions, answers, more @ ..] = [
+        counts.qdcount(),
+        counts.ancount(),
+        counts.nscount(),
+        counts.arcount(),
+    ]
+    .map(usize::from);
     let read_all = questions <= QUESTIONS_MAX;
     let questions = (0..questions.min(QUESTIONS_MAX)).map(|_| reader.question());
     let questions = questions.collect::<Option<Vec<_>>>()?;
-    let is_response = header.flags & flag::RESPONSE != 0;
+    let is_response = header.qr();
     let records = match is_response {
         _ if !read_all => 0,
         true => answers + more.iter().sum::<usize>(),
@@ -89,7 +100,7 @@ pub(super) fn parse(payload: &[u8]) -> Option<Packet<'_>> {
         Packet::Response(records)
     } else {
         Packet::Query(Query {
-            id: header.id,
+            id: header.id(),
             questions,
             known: records,
         })
@@ -99,8 +110,8 @@ pub(super) fn parse(payload: &[u8]) -> Option<Packet<'_>> {
 /// Returns a cluster's service name. As in Serf, dots in the cluster name separate labels.
 pub(super) fn service_name(cluster: &str) -> Result<Name, MdnsError> {
     // Leave space for the instance label.
-    Name::from_text(&format!("_serf_{cluster}._tcp.local"))
-        .filter(|name| 1 + LABEL_BYTES_MAX + name.wire_len() <= NAME_BYTES_MAX)
+    name_from_text(&format!("_serf_{cluster}._tcp.local"))
+        .filter(|name| 1 + LABEL_BYTES_MAX + name.len() <= NAME_BYTES_MAX)
         .ok_or_else(|| MdnsError::Name(cluster.to_owned()))
 }
 
@@ -121,27 +132,19 @@ impl Service {
         let invalid = || MdnsError::Name(cluster.to_owned());
         let name = service_name(cluster)?;
         let label = node_label(node);
-        let instance = Name::new([label.as_bytes()].into_iter().chain(name.labels()));
+        let instance = name_from_labels([label.as_bytes()].into_iter().chain(labels(&name)));
         let instance = instance.ok_or_else(invalid)?;
-        let all = Name::from_text("_services._dns-sd._udp.local").ok_or_else(invalid)?;
+        let all = name_from_text("_services._dns-sd._udp.local").ok_or_else(invalid)?;
         let about = format!("Serf '{cluster}' cluster");
         let mut records = vec![
             (name.clone(), Data::Pointer(instance.clone())),
             (
                 instance.clone(),
-                Data::Service {
-                    priority: 10,
-                    weight: 1,
-                    port: addr.port(),
-                    target: instance.clone(),
-                },
+                Data::Service(Srv::new(10, 1, addr.port(), instance.clone())),
             ),
             (instance.clone(), Data::Address(addr.ip())),
         ];
-        if let Ok(length) = u8::try_from(about.len()) {
-            let text = [&[length], about.as_bytes()].concat();
-            records.push((instance.clone(), Data::Other(kind::TXT, text.into())));
-        }
+        records.push((instance.clone(), Data::text(about.as_bytes())));
         // The record for DNS-SD service type enumeration.
         records.push((all, Data::Pointer(name.clone())));
         Ok(Self {
@@ -154,28 +157,28 @@ impl Service {
 
     /// Builds a query for all instances of the service.
     pub(super) fn question(&self) -> Vec<u8> {
-        questions([&self.name].into_iter(), kind::PTR)
+        questions([&self.name].into_iter(), Rtype::PTR)
     }
 
     /// Returns the records that match a question.
     fn requested(&self, question: &Question) -> Records {
-        let class = question.class & !UNICAST_RESPONSE;
+        let class = Class::from_int(question.qclass().to_int() & !UNICAST_RESPONSE);
         let mut requested = 0;
         for (at, (name, data)) in self.records.iter().enumerate() {
-            let is_asked = [INTERNET, ANY_CLASS].contains(&class)
-                && [data.kind(), kind::ANY].contains(&question.kind)
-                && question.name == *name;
+            let is_asked = [Class::IN, Class::ANY].contains(&class)
+                && [data.rtype(), Rtype::ANY].contains(&question.qtype())
+                && question.qname() == name;
             requested |= Records::from(is_asked) << at;
         }
         requested
     }
 
     /// The local records that a query requests.
-    pub(super) fn asked(&self, query: &Query<'_>) -> Asked {
+    pub(super) fn asked(&self, query: &Query) -> Asked {
         let mut asked = Asked::default();
         for question in &query.questions {
             let requested = self.requested(question);
-            if question.class & UNICAST_RESPONSE != 0 {
+            if question.qclass().to_int() & UNICAST_RESPONSE != 0 {
                 asked.alone |= requested;
             } else {
                 asked.everybody |= requested;
@@ -184,9 +187,9 @@ impl Service {
         // Known-answer suppression: skip records that the sender has cached with at least half of their TTL left (RFC 6762,
         // section 7.1).
         let known = query.known.iter();
-        for known in known.filter(|known| known.ttl >= TTL_SECONDS / 2) {
+        for known in known.filter(|known| known.ttl().as_secs() >= TTL_SECONDS / 2) {
             let own = self.records.iter();
-            let mut own = own.map(|(name, data)| *name == known.name && *data == known.data);
+            let mut own = own.map(|(name, data)| name == known.owner() && data == known.data());
             if let Some(at) = own.position(|is_known| is_known) {
                 asked.alone &= !(1 << at);
                 asked.everybody &= !(1 << at);
@@ -196,59 +199,71 @@ impl Service {
     }
 
     /// Builds a multicast DNS response. If `resolver` is given, builds a legacy unicast response, which must echo the question.
-    pub(super) fn answer(&self, records: Records, resolver: Option<&Query<'_>>) -> Vec<u8> {
-        let flags = flag::RESPONSE | flag::AUTHORITATIVE;
-        let id = resolver.map_or(0, |query| query.id);
-        let mut answer = Writer::new(id, flags, PACKET_BYTES_MAX);
+    pub(super) fn answer(&self, records: Records, resolver: Option<&Query>) -> Vec<u8> {
+        // The packet has capacity for all of these entries, so adding them cannot fail.
+        let mut response = start_message(PACKET_BYTES_MAX);
+        let header = response.header_mut();
+        header.set_id(resolver.map_or(0, |query| query.id));
+        header.set_qr(true);
+        header.set_aa(true);
         let asked = resolver.iter().flat_map(|query| &query.questions);
         let answered = asked.filter(|question| self.requested(question) & records != 0);
         for question in answered.take(REPEATED_MAX) {
-            answer.question(question);
+            let _ = response.push(question);
         }
+        let (mut response, mut additional) = (response.answer(), Vec::new());
         let first = records.trailing_zeros() as usize;
-        for section in [Section::Answer, Section::Additional] {
-            for (at, (name, data)) in self.records.iter().enumerate().skip(first) {
-                let is_asked = records & 1 << at != 0;
-                let is_own = *name == self.instance;
-                if is_asked != (section == Section::Answer) || !is_asked && !is_own {
-                    continue;
-                }
-                let (class, ttl) = match resolver {
-                    Some(_) => (INTERNET, LEGACY_TTL_SECONDS),
-                    // Set the cache-flush bit on records that are unique to this node.
-                    None if is_own => (INTERNET | CACHE_FLUSH, TTL_SECONDS),
-                    None => (INTERNET, TTL_SECONDS),
-                };
-                answer.record(section, Owner::Name(name), class, ttl, data);
+        for (at, (name, data)) in self.records.iter().enumerate().skip(first) {
+            let is_unique = *name == self.instance;
+            let (class, ttl) = match resolver {
+                Some(_) => (Class::IN, LEGACY_TTL_SECONDS),
+                // Set the cache-flush bit on records that are unique to this node.
+                None if is_unique => (
+                    Class::from_int(Class::IN.to_int() | CACHE_FLUSH),
+                    TTL_SECONDS,
+                ),
+                None => (Class::IN, TTL_SECONDS),
+            };
+            let record = (name, class, Ttl::from_secs(ttl), data);
+            if records & 1 << at != 0 {
+                let _ = response.push(record);
+            } else if is_unique {
+                additional.push(record);
             }
         }
-        answer.finish()
+        let mut response = response.additional();
+        for record in additional {
+            let _ = response.push(record);
+        }
+        response.finish()
     }
 
     /// Extracts the service's other instances from a response, with their addresses where available.
-    pub(super) fn hear(&self, response: &[Record<'_>]) -> Vec<(Name, Option<SocketAddr>)> {
+    pub(super) fn hear(&self, response: &[Record]) -> Vec<(Name, Option<SocketAddr>)> {
         // If a host has several addresses, prefer this node's own address family.
         let is_preferred = |ip: IpAddr| ip.is_ipv4() == self.addr.is_ipv4();
         let mut addresses = HashMap::new();
         for record in response {
-            if let Data::Address(ip) = record.data
+            if let Data::Address(ip) = *record.data()
                 && is_usable(ip)
             {
-                let known = addresses.entry(&record.name).or_insert(ip);
+                let known = addresses.entry(record.owner()).or_insert(ip);
                 if is_preferred(ip) && !is_preferred(*known) {
                     *known = ip;
                 }
             }
         }
-        let is_other = |name: &Name| *name != self.instance && name.is_below(&self.name);
-        let heard = response.iter().filter_map(|record| match &record.data {
-            Data::Pointer(instance) if record.name == self.name && is_other(instance) => {
+        let is_other = |name: &Name| {
+            *name != self.instance && *name != self.name && name.ends_with(&self.name)
+        };
+        let heard = response.iter().filter_map(|record| match record.data() {
+            Data::Pointer(instance) if *record.owner() == self.name && is_other(instance) => {
                 Some((instance.clone(), None))
             }
-            Data::Service { port, target, .. } if is_other(&record.name) && *port != 0 => {
-                let addr = addresses.get(target);
-                let addr = addr.map(|ip| SocketAddr::new(*ip, *port));
-                Some((record.name.clone(), addr))
+            Data::Service(srv) if is_other(record.owner()) && srv.port() != 0 => {
+                let addr = addresses.get(srv.target());
+                let addr = addr.map(|ip| SocketAddr::new(*ip, srv.port()));
+                Some((record.owner().clone(), addr))
             }
             _ => None,
         });
@@ -263,14 +278,11 @@ fn is_usable(ip: IpAddr) -> bool {
 }
 
 /// Builds a query for as many of `names` as fit in one packet.
-pub(super) fn questions<'a>(names: impl Iterator<Item = &'a Name>, kind: u16) -> Vec<u8> {
-    let mut packet = Writer::new(0, 0, QUESTIONS_BYTES_MAX);
+pub(super) fn questions<'a>(names: impl Iterator<Item = &'a Name>, rtype: Rtype) -> Vec<u8> {
+    let mut query = start_message(QUESTIONS_BYTES_MAX);
     for name in names {
-        packet.question(&Question {
-            name: name.clone(),
-            kind,
-            class: INTERNET,
-        });
+        // A shorter name may still fit after this one has failed.
+        let _ = query.push((name, rtype));
     }
-    packet.finish()
+    query.finish()
 }

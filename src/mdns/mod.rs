@@ -19,13 +19,14 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use domain::base::iana::Rtype;
 use log::{debug, warn};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use self::message::{Asked, Packet, Query, Records, Service};
 use crate::util::backoff::{Backoff, BackoffPolicy};
-use crate::wire::dns::{Name, Record, kind};
+use crate::wire::dns::{Name, Record};
 
 /// The multicast DNS port.
 pub const PORT: u16 = 5353;
@@ -185,7 +186,7 @@ impl Mdns {
         }
     }
 
-    fn handle_query(&mut self, now: Instant, from: SocketAddr, query: &Query<'_>) {
+    fn handle_query(&mut self, now: Instant, from: SocketAddr, query: &Query) {
         let Asked {
             mut alone,
             mut everybody,
@@ -223,7 +224,7 @@ impl Mdns {
         false
     }
 
-    fn handle_response(&mut self, now: Instant, response: &[Record<'_>]) {
+    fn handle_response(&mut self, now: Instant, response: &[Record]) {
         let Some(round) = self.round.as_mut().filter(|round| now < round.until) else {
             return;
         };
@@ -304,7 +305,7 @@ impl Mdns {
         let unknown = round.instances.iter().filter(|(_, found)| !**found);
         let mut unknown = unknown.map(|(name, _)| name).take(ASKED_MAX).peekable();
         if unknown.peek().is_some() {
-            let payload = message::questions(unknown, kind::ANY);
+            let payload = message::questions(unknown, Rtype::ANY);
             self.send(Destination::Ask, payload);
         }
     }

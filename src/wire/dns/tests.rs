@@ -31,12 +31,24 @@ fn name_length_limits_are_enforced() {
         let question = read(&asking(&name));
         assert_eq!(question.is_some(), valid, "{} bytes", name.len());
         if let Some(question) = question {
-            assert_eq!(question.name.as_bytes(), name);
-            assert_eq!(Name::new(question.name.labels()), Some(question.name));
+            assert_eq!(question.qname().as_slice(), name);
+            assert_eq!(
+                name_from_labels(labels(question.qname())).as_ref(),
+                Some(question.qname())
+            );
         }
     }
-    for text in ["", "a..b", "a.", &"a".repeat(64), &["a"; 128].join(".")] {
-        assert_eq!(Name::from_text(text), None, "{text:?}");
+    // 256 bytes in wire format.
+    let too_long = [63, 63, 63, 62].map(|length| "a".repeat(length)).join(".");
+    for text in [
+        "",
+        &too_long,
+        "a..b",
+        "a.",
+        &"a".repeat(64),
+        &["a"; 128].join("."),
+    ] {
+        assert_eq!(name_from_text(text), None, "{text:?}");
     }
 }
 
@@ -49,128 +61,104 @@ fn compression_pointers_must_point_backward() {
         message.extend([name, &[0, 1, 0, 1]].concat());
         let (_, mut reader) = Reader::new(&message)?;
         reader.question()?;
-        let name = reader.question()?.name;
-        assert_eq!(reader.at, message.len());
+        let name = reader.question()?.into_qname();
+        assert_eq!(reader.0.remaining(), 0);
         Some(name)
     };
-    assert_eq!(ask(&[0xc0, 12]), Name::from_text("web.serf"));
-    assert_eq!(ask(b"\x02db\xc0\x10"), Name::from_text("DB.Serf"));
+    assert_eq!(ask(&[0xc0, 12]), name_from_text("web.serf"));
+    assert_eq!(ask(b"\x02db\xc0\x10"), name_from_text("DB.Serf"));
     assert_eq!(ask(&[0xc0, end]), None, "self-referential pointer");
     assert_eq!(ask(&[0xc0, end + 6]), None, "forward pointer");
+    assert_eq!(ask(&[1, b'a', 0xc0, end]), None, "loop through a label");
     assert_eq!(ask(&[0xc0]), None, "truncated pointer");
     assert_eq!(ask(&[0x80, 12]), None, "neither label nor pointer");
     // Build a chain in which each pointer refers to the previous pointer.
     let mut chain = asking(&[0]);
     let first = chain.len() as u16;
-    for at in 0..200 {
+    for at in 0..300 {
         let to = if at == 0 { 12 } else { first + 2 * (at - 1) };
         chain.extend((POINTER | to).to_be_bytes());
     }
-    let mut reader = Reader::new(&chain).unwrap().1;
-    reader.at = first.into();
-    assert_eq!(reader.name(), Some(Name::root()));
-    reader.at = chain.len() - 2;
-    assert_eq!(reader.name(), None);
+    let name_at = |offset: usize| {
+        let message = [&chain[..offset + 2], &[0, 1, 0, 1]].concat();
+        let (_, mut reader) = Reader::new(&message)?;
+        reader.0.seek(offset).unwrap();
+        reader.question().map(Question::into_qname)
+    };
+    assert_eq!(name_at(usize::from(first) + 20), Some(Name::root()));
+    assert_eq!(name_at(chain.len() - 2), None, "too many pointers");
 }
 
 #[test]
 fn names_compare_case_insensitively_by_label() {
-    let name = |text| Name::from_text(text).unwrap();
+    let name = |text| name_from_text(text).unwrap();
     assert_eq!(name("Web1.Serf"), name("wEB1.sERF"));
     assert_ne!(name("web1.serf"), name("web.1serf"));
-    assert!(name("a.WEB.serf").is_below(&name("web.SERF")));
-    for other in ["web.serf", "aweb.serf", "serf", "a.web.serf.b"] {
-        assert!(!name(other).is_below(&name("web.serf")), "{other}");
-    }
-    assert!(name("a").is_below(&Name::root()));
 }
 
 #[test]
 fn message_round_trips_and_parses_with_simple_dns() {
-    let name = |text| Name::from_text(text).unwrap();
-    let question = Question {
-        name: name("_http._tcp.Web.serf"),
-        kind: kind::ANY,
-        class: INTERNET,
-    };
-    let service = Data::Service {
-        priority: 1,
-        weight: 2,
-        port: 0x4142,
-        target: name("n1.node.serf"),
-    };
+    let name = |text| name_from_text(text).unwrap();
+    let question = Question::new_in(name("_http._tcp.Web.serf"), Rtype::ANY);
+    let ttl = Ttl::from_secs(70_000);
     let records = [
-        service.clone(),
+        Data::Service(Srv::new(1, 2, 0x4142, name("n1.node.serf"))),
         Data::Address("10.1.2.3".parse().unwrap()),
         Data::Address("fd00::7".parse().unwrap()),
         Data::Pointer(name("n1.serf")),
-        Data::Other(kind::TXT, b"\x03a=b\0".into()),
+        Data::text(&[b'a'; 300]),
     ];
-    let mut writer = Writer::new(9, flag::RESPONSE, 512);
-    writer.set_flags(flag::AUTHORITATIVE);
-    assert!(writer.question(&question));
-    let (asked, long) = (Owner::At(HEADER_BYTES as u16), name("x.y"));
+    let mut message = start_message(512);
+    message.push(&question).unwrap();
+    let mut message = message.answer();
     for data in &records {
-        let room = writer.room();
-        assert!(writer.record(Section::Answer, asked, INTERNET, 70_000, data));
-        assert_eq!(room - writer.room(), record_bytes(asked, data));
-    }
-    assert!(writer.record(
-        Section::Additional,
-        Owner::Name(&long),
-        INTERNET,
-        1,
-        &service
-    ));
-    let host = writer
-        .offset_of_trailing_name(&name("n1.node.serf"))
-        .unwrap();
-    assert!(writer.record(
-        Section::Additional,
-        Owner::At(host),
-        INTERNET,
-        1,
-        &records[1]
-    ));
-    // A record that does not fit leaves the message unchanged.
-    let large = Data::Other(kind::TXT, vec![0; writer.room()].into());
-    assert!(!writer.record(Section::Additional, asked, INTERNET, 1, &large));
-    let bytes = writer.finish();
-
-    let (header, mut reader) = Reader::new(&bytes).unwrap();
-    let flags = flag::RESPONSE | flag::AUTHORITATIVE;
-    let counts = [1, 5, 0, 2];
-    assert_eq!(
-        header,
-        Header {
-            id: 9,
-            flags,
-            counts
-        }
-    );
-    assert_eq!(reader.question(), Some(question.clone()));
-    for data in records {
-        let record = reader.record().unwrap();
+        let before = message.as_slice().len();
+        message
+            .push(CompressedRecord::new(12, ttl, data).unwrap())
+            .unwrap();
         assert_eq!(
-            (record.name, record.ttl, record.data),
-            (question.name.clone(), 70_000, data)
+            message.as_slice().len() - before,
+            CompressedRecord::wire_len(data)
         );
     }
-    assert_eq!(reader.record().unwrap().name, long);
-    assert_eq!(reader.record().unwrap().name, name("n1.node.serf"));
-    assert_eq!(reader.record(), None);
+    let bytes = message.finish();
+
+    let (header, mut reader) = Reader::new(&bytes).unwrap();
+    assert_eq!(
+        (header.counts().qdcount(), header.counts().ancount()),
+        (1, 5)
+    );
+    assert_eq!(reader.question().as_ref(), Some(&question));
+    for data in &records {
+        let record = reader.record().unwrap();
+        assert_eq!(
+            (record.owner(), record.ttl(), record.data()),
+            (question.qname(), ttl, data)
+        );
+    }
+    assert!(reader.record().is_none());
 
     let packet = Packet::parse(&bytes).unwrap();
     let shown = format!("{:?}", packet.answers);
     for part in ["_http", "16706", "70000"] {
         assert!(shown.contains(part), "{part} in {shown}");
     }
-    assert_eq!(
-        (packet.answers.len(), packet.additional_records.len()),
-        (5, 2)
-    );
-    assert_eq!(
-        packet.additional_records[1].name.to_string(),
-        "n1.node.serf"
-    );
+    assert_eq!(packet.answers.len(), 5);
+}
+
+#[test]
+fn size_limit_is_inclusive() {
+    let question = Question::new_in(Name::root(), Rtype::A);
+    for (bytes_max, fits) in [(17, true), (16, false)] {
+        let mut message = start_message(bytes_max);
+        assert_eq!(message.push(&question).is_ok(), fits);
+        assert_eq!(message.finish().len(), if fits { 17 } else { 12 });
+    }
+}
+
+#[test]
+fn pointer_reaches_only_the_first_16_kib() {
+    let data = Data::text(b"a");
+    assert!(CompressedRecord::new(0x3fff, Ttl::ZERO, &data).is_some());
+    assert!(CompressedRecord::new(0x4000, Ttl::ZERO, &data).is_none());
 }
