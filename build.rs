@@ -1,4 +1,5 @@
-//! Enables packed relocations where the toolchain supports them, which reduces resident memory.
+//! Enables packed relocations where the toolchain supports them, which reduces resident memory, and sets
+//! `cfg(optimized)` for the tests that are too slow without optimization.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -6,6 +7,10 @@ use std::{env, fs};
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
+    println!("cargo::rustc-check-cfg=cfg(optimized)");
+    if variable("OPT_LEVEL") != "0" {
+        println!("cargo::rustc-cfg=optimized");
+    }
     // The loader reads the whole relocation table of a position-independent executable at startup. The packed format (RELR)
     // takes a twentieth of the space, which saves 350 KiB of resident memory. glibc supports it since 2.36.
     let packed = "-Wl,-z,pack-relative-relocs";
