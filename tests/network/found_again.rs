@@ -2,27 +2,19 @@
 
 use std::time::Duration;
 
-use crate::Case::{self, Alone, Mixed};
 use crate::common::agent::Kind::{self, Serfling};
 use crate::stage::{Network, Node, PATIENCE, together, until};
 
-pub(crate) const CASES: &[(&str, Case)] = &[
-    ("a seed that left and starts again", Mixed(seed_returns)),
-    ("a seed in a network with IPv6 only", Mixed(ipv6_seed)),
-    (
-        "a seed that another machine replaces",
-        Mixed(seed_is_replaced),
-    ),
-    ("halves that never met", Mixed(halves_that_never_met)),
-    ("a split", Mixed(split)),
-    ("an outage longer than all timeouts", Mixed(long_outage)),
-    (
-        "a restart of all at other addresses",
-        Alone(restart_with_rotated_addresses),
-    ),
-    ("an upgrade of the package", Mixed(package_upgrade)),
-    ("a return that is not wanted", Mixed(stays_away)),
-];
+test_with_and_without_serf!(
+    seed_returns,
+    ipv6_seed,
+    seed_is_replaced,
+    halves_that_never_met,
+    split,
+    long_outage,
+    package_upgrade,
+    stays_away
+);
 
 /// Time limit for convergence once connectivity is restored, with the LAN profile.
 pub(crate) const SOON: Duration = Duration::from_secs(15);
@@ -143,6 +135,8 @@ fn long_outage(kind: Kind) {
 }
 
 /// After the restart, every address belongs to a different member of the same cluster.
+#[test]
+#[ignore = "needs namespaces"]
 fn restart_with_rotated_addresses() {
     let net = Network::new();
     let hosts: [_; 3] = net.hosts();

@@ -2,25 +2,15 @@
 
 use std::time::Duration;
 
-use crate::Case::{self, Alone, Mixed};
 use crate::common::agent::Kind::{self, Serfling};
 use crate::stage::{Host, Network, Node, PATIENCE, together, until};
 
-pub(crate) const CASES: &[(&str, Case)] = &[
-    ("another address", Mixed(another_address)),
-    ("another address after an absence", Mixed(absence)),
-    ("another default route", Alone(another_route)),
-    ("only containers are left", Alone(only_containers)),
-    (
-        "an interface gets another address",
-        Mixed(another_of_interface),
-    ),
-    ("a name gets another address", Mixed(another_of_name)),
-    ("the name is a loopback address here", Alone(own_name)),
-    ("the network comes after the agent", Alone(late_network)),
-    ("discovery after another interface", Alone(discovery_again)),
-    ("link-local addresses", Alone(link_local)),
-];
+test_with_and_without_serf!(
+    another_address,
+    absence,
+    another_of_interface,
+    another_of_name
+);
 
 /// Starts a cluster whose last node has the given flags, changes that node's address to 10.0.0.9, and waits until all members
 /// know the new address.
@@ -100,6 +90,8 @@ fn absence(kind: Kind) {
 }
 
 /// A VPN or another uplink takes over the default route, while the peers stay on the original network.
+#[test]
+#[ignore = "needs namespaces"]
 fn another_route() {
     let prepare = |_: &Network, host: &Host| drop(host.inside.ip("route add default via 10.0.0.2"));
     change(Serfling, "", prepare, |net, host| {
@@ -128,6 +120,8 @@ fn another_of_name(kind: Kind) {
 }
 
 /// Debian's `/etc/hosts` maps the host name to this loopback address.
+#[test]
+#[ignore = "needs namespaces"]
 fn own_name() {
     let prepare = |net: &Network, _: &Host| net.set_name("c.example", "127.0.1.1");
     change(Serfling, "-advertise=c.example", prepare, |_, host| {
@@ -135,6 +129,8 @@ fn own_name() {
     });
 }
 
+#[test]
+#[ignore = "needs namespaces"]
 fn late_network() {
     let net = Network::new();
     let [one, two] = net.hosts();
@@ -151,6 +147,8 @@ fn late_network() {
 }
 
 /// Docker gives its bridge the same address on every host, so that address must never be advertised.
+#[test]
+#[ignore = "needs namespaces"]
 fn only_containers() {
     let net = Network::new();
     let hosts: [_; 3] = net.hosts();
@@ -173,6 +171,8 @@ fn only_containers() {
 }
 
 /// A USB network adapter is unplugged, plugged in again, and assigned a new address.
+#[test]
+#[ignore = "needs namespaces"]
 fn discovery_again() {
     let net = Network::new();
     let [one, two] = net.hosts();
@@ -186,6 +186,8 @@ fn discovery_again() {
     together(PATIENCE, &[&a, &b]);
 }
 
+#[test]
+#[ignore = "needs namespaces"]
 fn link_local() {
     let net = Network::new();
     let hosts: [_; 2] = net.hosts();

@@ -1,18 +1,9 @@
 //! Name and address conflicts between machines.
 
-use crate::Case::{self, Alone, Mixed};
 use crate::common::agent::Kind::{self, Serfling};
 use crate::stage::{Network, PATIENCE, together, until};
 
-pub(crate) const CASES: &[(&str, Case)] = &[
-    ("a clone of a member", Mixed(clone_of_a_member)),
-    (
-        "a clone of a member that joined just now",
-        Mixed(clone_of_a_newcomer),
-    ),
-    ("three clones that start at once", Alone(clones_at_once)),
-    ("two machines that announce one address", Mixed(one_address)),
-];
+test_with_and_without_serf!(clone_of_a_member, clone_of_a_newcomer, one_address);
 
 /// Text that a node logs after losing a name conflict.
 const LOST: &str = "-node=NAME";
@@ -49,6 +40,8 @@ fn clone_of_a_newcomer(kind: Kind) {
 }
 
 /// There are no other members to vote on the conflict.
+#[test]
+#[ignore = "needs namespaces"]
 fn clones_at_once() {
     let net = Network::new();
     let hosts: [_; 3] = net.hosts();

@@ -2,12 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use crate::Case::{self, Mixed};
 use crate::common::agent::Kind::{self, Serfling};
 use crate::stage::{Network, PATIENCE, together, until};
 use crate::why::drop_at;
 
-pub(crate) const CASES: &[(&str, Case)] = &[("a star", Mixed(star))];
+test_with_and_without_serf!(star);
 
 /// Push/pull also delivers events, but rarely to all nodes within this time.
 const SOON: Duration = Duration::from_secs(8);

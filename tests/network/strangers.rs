@@ -2,21 +2,10 @@
 
 use std::time::Duration;
 
-use crate::Case::{self, Alone, Mixed};
 use crate::common::agent::Kind::{self, Serfling};
 use crate::stage::{Host, Network, Node, PATIENCE, apart, together};
 
-pub(crate) const CASES: &[(&str, Case)] = &[
-    (
-        "a reused address, looked for by reconnects",
-        Mixed(reused_while_running),
-    ),
-    (
-        "a reused address, known from a snapshot",
-        Mixed(reused_before_the_start),
-    ),
-    ("two clusters that exchange addresses", Alone(exchanged)),
-];
+test_with_and_without_serf!(reused_while_running, reused_before_the_start);
 
 /// Several times the delay before a reconnect to a failed member.
 const LONG: Duration = Duration::from_secs(20);
@@ -64,6 +53,8 @@ fn start<'a>(net: &Network, host: &'a Host, kind: Kind, name: &str, join: &str) 
 
 /// One machine of each cluster takes over an address of the other cluster, and all nodes restart from snapshots. Serf joins any
 /// node that responds at an address in its snapshot.
+#[test]
+#[ignore = "needs namespaces"]
 fn exchanged() {
     let net = Network::new();
     let [one, two, three, four, five, six] = net.hosts();

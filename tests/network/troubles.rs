@@ -2,7 +2,7 @@
 //! affected member, and after the fault has ended. No diagnosis may be wrong; "inconclusive" is allowed and is flagged in the
 //! output.
 //!
-//! `cargo test --test network -- trouble` runs all cases, which takes several minutes. The default test run includes only the
+//! `cargo test --test network troubles -- --ignored` runs all cases, which takes several minutes. `tests/run` includes only the
 //! quick cases in `why.rs`.
 
 use std::process::Stdio;
@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use crate::Case::{self, Long};
 use crate::common::Killed;
 use crate::common::agent::Kind::{Reference, Serfling};
 use crate::stage::{Host, Network, Node, PATIENCE, together, until};
@@ -40,576 +39,593 @@ const NOTHING: Trouble = Trouble {
     after: &[],
 };
 
-pub(crate) const CASES: &[(&str, Case)] = &[
-    ("trouble: none", Long(|| check(&NOTHING))),
-    (
-        "trouble: cable pulled",
-        Long(|| {
-            check(&Trouble {
-                make: |it| it.net.cut(&[&it.hosts[3]]),
-                here: &["unreachable"],
-                there: &["isolated"],
-                end: Some(|it| it.net.heal()),
-                after: &["unreachable"],
-                ..NOTHING
-            });
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn no_fault() {
+    check(&NOTHING);
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn cable_pulled() {
+    check(&Trouble {
+        make: |it| it.net.cut(&[&it.hosts[3]]),
+        here: &["unreachable"],
+        there: &["isolated"],
+        end: Some(|it| it.net.heal()),
+        after: &["unreachable"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn power_cut() {
+    check(&Trouble {
+        make: |it| {
+            it.net.cut(&[&it.hosts[3]]);
+            kill(it);
+        },
+        here: &["unreachable"],
+        end: Some(boot),
+        after: &["host-rebooted"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn reboot() {
+    check(&Trouble {
+        make: |it| {
+            it.db().agent.signal(Signal::TERM);
+            ended(it);
+            std::thread::sleep(Duration::from_secs(2));
+            it.net.cut(&[&it.hosts[3]]);
+        },
+        here: &["unreachable", "agent-stopped"],
+        end: Some(|it| {
+            it.net.heal();
+            std::thread::sleep(Duration::from_secs(5));
+            boot(it);
         }),
-    ),
-    (
-        "trouble: power cut",
-        Long(|| {
-            check(&Trouble {
-                make: |it| {
-                    it.net.cut(&[&it.hosts[3]]);
-                    kill(it);
-                },
-                here: &["unreachable"],
-                end: Some(boot),
-                after: &["host-rebooted"],
-                ..NOTHING
-            });
-        }),
-    ),
-    (
-        "trouble: reboot",
-        Long(|| {
-            check(&Trouble {
-                make: |it| {
-                    it.db().agent.signal(Signal::TERM);
-                    ended(it);
-                    std::thread::sleep(Duration::from_secs(2));
-                    it.net.cut(&[&it.hosts[3]]);
-                },
-                here: &["unreachable", "agent-stopped"],
-                end: Some(|it| {
-                    it.net.heal();
-                    std::thread::sleep(Duration::from_secs(5));
-                    boot(it);
-                }),
-                after: &["host-rebooted"],
-                ..NOTHING
-            });
-        }),
-    ),
-    (
-        "trouble: a Serf agent's machine loses power",
-        Long(|| {
-            check_with(
-                true,
-                &Trouble {
-                    make: |it| {
-                        it.net.cut(&[&it.hosts[3]]);
-                        kill(it);
-                    },
-                    here: &["unreachable"],
-                    end: Some(|it| {
-                        it.net.heal();
-                        it.nodes[3] = it.hosts[3].start(Reference, "db", JOIN);
-                    }),
-                    after: &["unreachable"],
-                    ..NOTHING
-                },
-            );
-        }),
-    ),
-    (
-        "trouble: killed",
-        Long(|| {
-            check(&Trouble {
-                make: kill,
-                here: &["agent-stopped"],
-                end: Some(start),
-                after: &["agent-stopped"],
-                ..NOTHING
-            });
-        }),
-    ),
-    (
-        "trouble: killed and started at once",
-        Long(|| {
-            check(&Trouble {
-                make: |it| {
-                    // Give the members time to learn each other's start times.
-                    std::thread::sleep(Duration::from_secs(5));
-                    kill(it);
-                    start(it);
-                },
-                here: &["agent-stopped"],
-                there: &["agent-stopped"],
-                ..NOTHING
-            });
-        }),
-    ),
-    (
-        "trouble: stopped",
-        Long(|| {
-            check(&Trouble {
-                make: |it| it.db().agent.signal(Signal::STOP),
-                here: &["agent-unresponsive"],
-                end: Some(|it| it.db().agent.signal(Signal::CONT)),
-                after: &["stalled"],
-                ..NOTHING
-            });
-        }),
-    ),
-    (
-        "trouble: all others paused",
-        Long(|| {
-            check(&Trouble {
-                make: |it| {
-                    for node in &it.nodes[..3] {
-                        node.agent.signal(Signal::STOP);
-                    }
-                    std::thread::sleep(Duration::from_secs(15));
-                    for node in &it.nodes[..3] {
-                        node.agent.signal(Signal::CONT);
-                    }
-                },
-                here: &["healthy", "faulty-observer", "unconfirmed"],
-                there: &["healthy", "faulty-observer", "unconfirmed"],
-                ..NOTHING
-            });
-        }),
-    ),
-    (
-        "trouble: another was paused",
-        Long(|| {
-            check(&Trouble {
-                about: "n2",
-                make: |it| {
-                    it.nodes[1].agent.signal(Signal::STOP);
-                    std::thread::sleep(Duration::from_secs(15));
-                    it.nodes[1].agent.signal(Signal::CONT);
-                },
-                here: &["stalled"],
-                there: &["stalled"],
-                ..NOTHING
-            });
-        }),
-    ),
-    ("trouble: 25 % loss", Long(|| lossy(25))),
-    ("trouble: 40 % loss", Long(|| lossy(40))),
-    ("trouble: 60 % loss", Long(|| lossy(60))),
-    (
-        "trouble: 60 % loss at another",
-        Long(|| {
-            check(&Trouble {
-                make: |it| loses(&it.hosts[2], 60),
-                here: &["faulty-observer", "healthy"],
-                there: &["faulty-observer", "healthy"],
-                ..NOTHING
-            });
-        }),
-    ),
-    (
-        "trouble: large packets lost",
-        Long(|| {
-            check(&Trouble {
-                make: |it| {
-                    drop_packets(&it.hosts[3], "meta length gt 500");
-                    it.nodes[3].ask(&format!("tags -set x={}", "x".repeat(400)));
-                },
-                here: &["large-packets-dropped", "healthy", "tcp-blocked"],
-                there: &["large-packets-dropped", "healthy", "tcp-blocked"],
-                ..NOTHING
-            });
-        }),
-    ),
-    (
-        "trouble: UDP dropped",
-        Long(|| {
-            check(&Trouble {
-                make: |it| drop_packets(&it.hosts[3], "meta l4proto udp"),
-                here: &["udp-blocked"],
-                there: &["udp-blocked"],
-                ..NOTHING
-            });
-        }),
-    ),
-    (
-        "trouble: TCP dropped",
-        Long(|| {
-            check(&Trouble {
-                make: |it| drop_packets(&it.hosts[3], "meta l4proto tcp"),
-                here: &["tcp-blocked", "healthy"],
-                there: &["tcp-blocked", "healthy"],
-                ..NOTHING
-            });
-        }),
-    ),
-    (
-        "trouble: new TCP connections dropped",
-        Long(|| {
-            check(&Trouble {
-                make: |it| drop_at(&it.hosts[3], "input", "meta l4proto tcp ct state new"),
-                here: &["tcp-blocked", "healthy"],
-                there: &["tcp-blocked", "healthy"],
-                ..NOTHING
-            });
-        }),
-    ),
-    (
-        "trouble: a stateful firewall",
-        Long(|| {
-            check(&Trouble {
-                make: |it| drop_at(&it.hosts[3], "input", "ct state new"),
-                here: &["tcp-blocked", "healthy", "inbound-blocked"],
-                there: &["tcp-blocked", "healthy", "inbound-blocked"],
-                ..NOTHING
-            });
-        }),
-    ),
-    (
-        "trouble: it gets nothing",
-        Long(|| {
-            check(&Trouble {
-                make: |it| drop_at(&it.hosts[3], "input", ""),
-                here: &["inbound-blocked"],
-                there: &["isolated"],
-                ..NOTHING
-            });
-        }),
-    ),
-    (
-        "trouble: nothing leaves it",
-        Long(|| {
-            check(&Trouble {
-                make: |it| drop_at(&it.hosts[3], "output", ""),
-                here: &["unreachable"],
-                there: &["isolated"],
-                ..NOTHING
-            });
-        }),
-    ),
-    (
-        "trouble: its firewall rejects all",
-        Long(|| {
-            check(&Trouble {
-                make: |it| {
-                    let rules = "add table inet cut; add chain inet cut input { type filter hook input priority 0; }; \
-                     add rule inet cut input iifname eth0 ip protocol tcp reject with tcp reset; add rule inet cut input iifname eth0 reject";
-                    it.hosts[3].inside.run(&["nft", rules]);
-                },
-                here: &["inbound-blocked", "connections-refused"],
-                there: &["isolated", "unreachable", "agent-stopped"],
-                ..NOTHING
-            });
-        }),
-    ),
-    (
-        "trouble: another port",
-        Long(|| {
-            check(&Trouble {
-                make: |it| {
-                    kill(it);
-                    let flags = "-retry-join=10.0.0.1:7946 -retry-interval=1s -bind=0.0.0.0:7999";
-                    it.nodes[3] = it.hosts[3].start(Serfling, "db", flags);
-                },
-                here: &["address-changed", "agent-stopped"],
-                there: &["address-changed", "agent-stopped"],
-                ..NOTHING
-            });
-        }),
-    ),
-    (
-        "trouble: another address",
-        Long(|| {
-            check(&Trouble {
-                make: |it| renumber(&it.hosts[3]),
-                here: &["address-changed"],
-                there: &["address-changed"],
-                ..NOTHING
-            });
-        }),
-    ),
-    (
-        "trouble: a machine with its address",
-        Long(|| {
-            in_cluster(Serfling, "", |it| {
-                let _other = it.net.host("10.0.0.4");
-                let right = [
-                    "foreign-service",
-                    "connections-refused",
-                    "address-conflict",
-                    "packet-loss",
-                    "healthy",
-                ];
-                ask_all(it, &NOTHING, &right, &right);
-            });
-        }),
-    ),
-    (
-        "trouble: a member with its address",
-        Long(|| {
-            in_cluster(Serfling, "", |it| {
-                let other = it.net.host("10.0.0.4");
-                let _clone = other.start(Serfling, "other", JOIN);
-                let right = [
-                    "address-conflict",
-                    "address-reused",
-                    "foreign-service",
-                    "isolated",
-                    "healthy",
-                ];
-                ask_all(it, &NOTHING, &right, &right);
-            });
-        }),
-    ),
-    (
-        "trouble: another with its name",
-        Long(|| {
-            in_cluster(Serfling, "", |it| {
-                let other = it.net.host("10.0.0.5");
-                let clone = other.start(Serfling, "db", JOIN);
-                until("the clone ends", PATIENCE, &[], || !clone.is_running());
-                ask_all(it, &NOTHING, &["name-conflict"], &["name-conflict"]);
-            });
-        }),
-    ),
-    (
-        "trouble: another cluster has its address",
-        Long(|| {
-            check(&Trouble {
-                make: |it| {
-                    kill(it);
-                    it.nodes[3] = it.hosts[3].start(Serfling, "stranger", "");
-                },
-                here: &["foreign-service"],
-                ..NOTHING
-            });
-        }),
-    ),
-    (
-        "trouble: another member has its address",
-        Long(|| {
-            check(&Trouble {
-                make: |it| {
-                    kill(it);
-                    it.nodes[3] = it.hosts[3].start(Serfling, "new", JOIN);
-                },
-                here: &["address-reused"],
-                ..NOTHING
-            });
-        }),
-    ),
-    (
-        "trouble: uplink of a rack",
-        Long(|| {
-            // Most members are on the other side.
-            check(&Trouble {
-                make: |it| it.net.cut(&[&it.hosts[3]]),
-                here: &["unreachable"],
-                there: &["isolated"],
-                ..NOTHING
-            });
-        }),
-    ),
-    (
-        "trouble: half of the cluster",
-        Long(|| {
-            check(&Trouble {
-                make: |it| it.net.cut(&[&it.hosts[2], &it.hosts[3]]),
-                here: &["unreachable", "isolated"],
-                there: &["unreachable", "isolated"],
-                end: Some(|it| it.net.heal()),
-                after: &["unreachable", "isolated", "faulty-observer"],
-                ..NOTHING
-            });
-        }),
-    ),
-    (
-        "trouble: asked in the cut rack",
-        Long(|| {
-            check(&Trouble {
-                about: "n3",
-                make: |it| it.net.cut(&[&it.hosts[0]]),
-                here: &["isolated"],
-                ..NOTHING
-            });
-        }),
-    ),
-    (
-        "trouble: only one reaches it",
-        Long(|| {
-            check(&Trouble {
-                make: |it| {
-                    for host in &it.hosts[..2] {
-                        drop_packets(host, "ip saddr 10.0.0.4");
-                        drop_packets(host, "ip daddr 10.0.0.4");
-                    }
-                },
-                here: &["broken-path"],
-                there: &["broken-path"],
-                ..NOTHING
-            });
-        }),
-    ),
-    (
-        "trouble: busy processor",
-        Long(|| {
-            check(&Trouble {
-                make: |it| {
-                    for _ in 0..12 {
-                        it.db().agent.signal(Signal::STOP);
-                        std::thread::sleep(Duration::from_millis(900));
-                        it.db().agent.signal(Signal::CONT);
-                        std::thread::sleep(Duration::from_millis(50));
-                    }
-                },
-                here: &["stalled", "high-latency"],
-                there: &["stalled", "high-latency"],
-                ..NOTHING
-            });
-        }),
-    ),
-    (
-        "trouble: one of two is cut off",
-        Long(|| {
-            let net = Network::new();
-            let [one, two] = net.hosts();
-            let a = one.start(Serfling, "a", "");
-            let b = two.start(Serfling, "b", JOIN);
-            together(PATIENCE, &[&a, &b]);
-            net.cut(&[&two]);
-            for _ in 0..2 {
-                std::thread::sleep(Duration::from_secs(10));
-                for (host, other) in [(&one, "b"), (&two, "a")] {
-                    let answer = why(host, other);
-                    println!("{}", answer["verdict"]);
-                    assert_eq!(answer["cause"], "unreachable", "{answer:#}");
-                }
+        after: &["host-rebooted"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn a_serf_agents_machine_loses_power() {
+    check_with(
+        true,
+        &Trouble {
+            make: |it| {
+                it.net.cut(&[&it.hosts[3]]);
+                kill(it);
+            },
+            here: &["unreachable"],
+            end: Some(|it| {
+                it.net.heal();
+                it.nodes[3] = it.hosts[3].start(Reference, "db", JOIN);
+            }),
+            after: &["unreachable"],
+            ..NOTHING
+        },
+    );
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn killed() {
+    check(&Trouble {
+        make: kill,
+        here: &["agent-stopped"],
+        end: Some(start),
+        after: &["agent-stopped"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn killed_and_started_at_once() {
+    check(&Trouble {
+        make: |it| {
+            // Give the members time to learn each other's start times.
+            std::thread::sleep(Duration::from_secs(5));
+            kill(it);
+            start(it);
+        },
+        here: &["agent-stopped"],
+        there: &["agent-stopped"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn stopped() {
+    check(&Trouble {
+        make: |it| it.db().agent.signal(Signal::STOP),
+        here: &["agent-unresponsive"],
+        end: Some(|it| it.db().agent.signal(Signal::CONT)),
+        after: &["stalled"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn all_others_paused() {
+    check(&Trouble {
+        make: |it| {
+            for node in &it.nodes[..3] {
+                node.agent.signal(Signal::STOP);
             }
-        }),
-    ),
-    (
-        "trouble: only the hub reaches the others",
-        Long(|| {
-            check(&Trouble {
-                make: |it| {
-                    for host in &it.hosts[1..] {
-                        drop_at(host, "input", "ip saddr 10.0.0.2-10.0.0.4");
-                    }
-                },
-                about: "n2",
-                here: &["healthy", "broken-path", "packet-loss"],
-                there: &["broken-path"],
-                ..NOTHING
-            });
-        }),
-    ),
-    (
-        "trouble: its machine is back without the agent",
-        Long(|| {
-            check(&Trouble {
-                make: |it| {
-                    it.net.cut(&[&it.hosts[3]]);
-                    kill(it);
-                    std::thread::sleep(Duration::from_secs(15));
-                    it.net.heal();
-                },
-                here: &["agent-stopped", "unreachable"],
-                ..NOTHING
-            });
-        }),
-    ),
-    (
-        "trouble: several failed",
-        Long(|| {
-            in_cluster(Serfling, "", |it| {
-                it.net.cut(&[&it.hosts[2], &it.hosts[3]]);
-                for node in &it.nodes[..2] {
-                    node.wait_log("EventMemberFailed: db");
-                    node.wait_log("EventMemberFailed: n3");
-                }
-                for node in [0, 2] {
-                    let words = [Serfling.program(), "why"];
-                    let output = it.hosts[node].inside.command(&words).output().unwrap();
-                    let said = String::from_utf8_lossy(&output.stdout).into_owned();
-                    println!("{said}");
-                    assert!(
-                        said.contains(" and ") && said.lines().count() == 2,
-                        "{said}"
-                    );
-                }
-            });
-        }),
-    ),
-    (
-        "trouble: its agent refuses the others",
-        Long(|| {
-            check(&Trouble {
-                make: |it| {
-                    kill(it);
-                    let config = it
-                        .net
-                        .config(r#"{"gossip_allowed_cidrs": ["10.0.0.4/32"]}"#);
-                    it.nodes[3] = it.hosts[3].start(Serfling, "db", &config);
-                },
-                here: &["agent-rejects-peers"],
-                ..NOTHING
-            });
-        }),
-    ),
-    (
-        "trouble: a web server has its port",
-        Long(|| {
-            check(&Trouble {
-                make: |it| {
-                    kill(it);
-                    let words = ["python3", "-m", "http.server", "7946"];
-                    let mut server = it.hosts[3].inside.command(&words);
-                    let server = server.stderr(Stdio::null()).stdout(Stdio::null());
-                    it.other = Some(Killed(server.spawn().unwrap()));
-                },
-                here: &["foreign-service", "agent-stopped", "agent-unresponsive"],
-                ..NOTHING
-            });
-        }),
-    ),
-    (
-        "trouble: left",
-        Long(|| {
-            check(&Trouble {
-                make: |it| {
-                    it.db().agent.signal(Signal::INT);
-                    ended(it);
-                },
-                here: &["left"],
-                end: Some(start),
-                after: &["left", "agent-stopped"],
-                ..NOTHING
-            });
-        }),
-    ),
-    (
-        "trouble: removed",
-        Long(|| {
-            check(&Trouble {
-                make: |it| {
-                    kill(it);
-                    it.wait_failed();
-                    it.nodes[1].ask("force-leave db");
-                },
-                here: &["removed"],
-                ..NOTHING
-            });
-        }),
-    ),
-    (
-        "trouble: pruned",
-        Long(|| {
-            check(&Trouble {
-                make: |it| {
-                    kill(it);
-                    it.wait_failed();
-                    it.nodes[1].ask("force-leave -prune db");
-                },
-                here: &["removed"],
-                ..NOTHING
-            });
-        }),
-    ),
-];
+            std::thread::sleep(Duration::from_secs(15));
+            for node in &it.nodes[..3] {
+                node.agent.signal(Signal::CONT);
+            }
+        },
+        here: &["healthy", "faulty-observer", "unconfirmed"],
+        there: &["healthy", "faulty-observer", "unconfirmed"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn another_was_paused() {
+    check(&Trouble {
+        about: "n2",
+        make: |it| {
+            it.nodes[1].agent.signal(Signal::STOP);
+            std::thread::sleep(Duration::from_secs(15));
+            it.nodes[1].agent.signal(Signal::CONT);
+        },
+        here: &["stalled"],
+        there: &["stalled"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn loss_of_25_percent() {
+    lossy(25);
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn loss_of_40_percent() {
+    lossy(40);
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn loss_of_60_percent() {
+    lossy(60);
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn loss_of_60_percent_at_another() {
+    check(&Trouble {
+        make: |it| loses(&it.hosts[2], 60),
+        here: &["faulty-observer", "healthy"],
+        there: &["faulty-observer", "healthy"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn large_packets_lost() {
+    check(&Trouble {
+        make: |it| {
+            drop_packets(&it.hosts[3], "meta length gt 500");
+            it.nodes[3].ask(&format!("tags -set x={}", "x".repeat(400)));
+        },
+        here: &["large-packets-dropped", "healthy", "tcp-blocked"],
+        there: &["large-packets-dropped", "healthy", "tcp-blocked"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn udp_dropped() {
+    check(&Trouble {
+        make: |it| drop_packets(&it.hosts[3], "meta l4proto udp"),
+        here: &["udp-blocked"],
+        there: &["udp-blocked"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn tcp_dropped() {
+    check(&Trouble {
+        make: |it| drop_packets(&it.hosts[3], "meta l4proto tcp"),
+        here: &["tcp-blocked", "healthy"],
+        there: &["tcp-blocked", "healthy"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn new_tcp_connections_dropped() {
+    check(&Trouble {
+        make: |it| drop_at(&it.hosts[3], "input", "meta l4proto tcp ct state new"),
+        here: &["tcp-blocked", "healthy"],
+        there: &["tcp-blocked", "healthy"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn a_stateful_firewall() {
+    check(&Trouble {
+        make: |it| drop_at(&it.hosts[3], "input", "ct state new"),
+        here: &["tcp-blocked", "healthy", "inbound-blocked"],
+        there: &["tcp-blocked", "healthy", "inbound-blocked"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn it_gets_nothing() {
+    check(&Trouble {
+        make: |it| drop_at(&it.hosts[3], "input", ""),
+        here: &["inbound-blocked"],
+        there: &["isolated"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn nothing_leaves_it() {
+    check(&Trouble {
+        make: |it| drop_at(&it.hosts[3], "output", ""),
+        here: &["unreachable"],
+        there: &["isolated"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn its_firewall_rejects_all() {
+    check(&Trouble {
+        make: |it| {
+            let rules = "add table inet cut; add chain inet cut input { type filter hook input priority 0; }; \
+                     add rule inet cut input iifname eth0 ip protocol tcp reject with tcp reset; add rule inet cut input iifname eth0 reject";
+            it.hosts[3].inside.run(&["nft", rules]);
+        },
+        here: &["inbound-blocked", "connections-refused"],
+        there: &["isolated", "unreachable", "agent-stopped"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn another_port() {
+    check(&Trouble {
+        make: |it| {
+            kill(it);
+            let flags = "-retry-join=10.0.0.1:7946 -retry-interval=1s -bind=0.0.0.0:7999";
+            it.nodes[3] = it.hosts[3].start(Serfling, "db", flags);
+        },
+        here: &["address-changed", "agent-stopped"],
+        there: &["address-changed", "agent-stopped"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn another_address() {
+    check(&Trouble {
+        make: |it| renumber(&it.hosts[3]),
+        here: &["address-changed"],
+        there: &["address-changed"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn a_machine_with_its_address() {
+    in_cluster(Serfling, "", |it| {
+        let _other = it.net.host("10.0.0.4");
+        let right = [
+            "foreign-service",
+            "connections-refused",
+            "address-conflict",
+            "packet-loss",
+            "healthy",
+        ];
+        ask_all(it, &NOTHING, &right, &right);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn a_member_with_its_address() {
+    in_cluster(Serfling, "", |it| {
+        let other = it.net.host("10.0.0.4");
+        let _clone = other.start(Serfling, "other", JOIN);
+        let right = [
+            "address-conflict",
+            "address-reused",
+            "foreign-service",
+            "isolated",
+            "healthy",
+        ];
+        ask_all(it, &NOTHING, &right, &right);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn another_with_its_name() {
+    in_cluster(Serfling, "", |it| {
+        let other = it.net.host("10.0.0.5");
+        let clone = other.start(Serfling, "db", JOIN);
+        until("the clone ends", PATIENCE, &[], || !clone.is_running());
+        ask_all(it, &NOTHING, &["name-conflict"], &["name-conflict"]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn another_cluster_has_its_address() {
+    check(&Trouble {
+        make: |it| {
+            kill(it);
+            it.nodes[3] = it.hosts[3].start(Serfling, "stranger", "");
+        },
+        here: &["foreign-service"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn another_member_has_its_address() {
+    check(&Trouble {
+        make: |it| {
+            kill(it);
+            it.nodes[3] = it.hosts[3].start(Serfling, "new", JOIN);
+        },
+        here: &["address-reused"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn uplink_of_a_rack() {
+    // Most members are on the other side.
+    check(&Trouble {
+        make: |it| it.net.cut(&[&it.hosts[3]]),
+        here: &["unreachable"],
+        there: &["isolated"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn half_of_the_cluster() {
+    check(&Trouble {
+        make: |it| it.net.cut(&[&it.hosts[2], &it.hosts[3]]),
+        here: &["unreachable", "isolated"],
+        there: &["unreachable", "isolated"],
+        end: Some(|it| it.net.heal()),
+        after: &["unreachable", "isolated", "faulty-observer"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn asked_in_the_cut_rack() {
+    check(&Trouble {
+        about: "n3",
+        make: |it| it.net.cut(&[&it.hosts[0]]),
+        here: &["isolated"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn only_one_reaches_it() {
+    check(&Trouble {
+        make: |it| {
+            for host in &it.hosts[..2] {
+                drop_packets(host, "ip saddr 10.0.0.4");
+                drop_packets(host, "ip daddr 10.0.0.4");
+            }
+        },
+        here: &["broken-path"],
+        there: &["broken-path"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn busy_processor() {
+    check(&Trouble {
+        make: |it| {
+            for _ in 0..12 {
+                it.db().agent.signal(Signal::STOP);
+                std::thread::sleep(Duration::from_millis(900));
+                it.db().agent.signal(Signal::CONT);
+                std::thread::sleep(Duration::from_millis(50));
+            }
+        },
+        here: &["stalled", "high-latency"],
+        there: &["stalled", "high-latency"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn one_of_two_is_cut_off() {
+    let net = Network::new();
+    let [one, two] = net.hosts();
+    let a = one.start(Serfling, "a", "");
+    let b = two.start(Serfling, "b", JOIN);
+    together(PATIENCE, &[&a, &b]);
+    net.cut(&[&two]);
+    for _ in 0..2 {
+        std::thread::sleep(Duration::from_secs(10));
+        for (host, other) in [(&one, "b"), (&two, "a")] {
+            let answer = why(host, other);
+            println!("{}", answer["verdict"]);
+            assert_eq!(answer["cause"], "unreachable", "{answer:#}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn only_the_hub_reaches_the_others() {
+    check(&Trouble {
+        make: |it| {
+            for host in &it.hosts[1..] {
+                drop_at(host, "input", "ip saddr 10.0.0.2-10.0.0.4");
+            }
+        },
+        about: "n2",
+        here: &["healthy", "broken-path", "packet-loss"],
+        there: &["broken-path"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn its_machine_is_back_without_the_agent() {
+    check(&Trouble {
+        make: |it| {
+            it.net.cut(&[&it.hosts[3]]);
+            kill(it);
+            std::thread::sleep(Duration::from_secs(15));
+            it.net.heal();
+        },
+        here: &["agent-stopped", "unreachable"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn several_failed() {
+    in_cluster(Serfling, "", |it| {
+        it.net.cut(&[&it.hosts[2], &it.hosts[3]]);
+        for node in &it.nodes[..2] {
+            node.wait_log("EventMemberFailed: db");
+            node.wait_log("EventMemberFailed: n3");
+        }
+        for node in [0, 2] {
+            let words = [Serfling.program(), "why"];
+            let output = it.hosts[node].inside.command(&words).output().unwrap();
+            let said = String::from_utf8_lossy(&output.stdout).into_owned();
+            println!("{said}");
+            assert!(
+                said.contains(" and ") && said.lines().count() == 2,
+                "{said}"
+            );
+        }
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn its_agent_refuses_the_others() {
+    check(&Trouble {
+        make: |it| {
+            kill(it);
+            let config = it
+                .net
+                .config(r#"{"gossip_allowed_cidrs": ["10.0.0.4/32"]}"#);
+            it.nodes[3] = it.hosts[3].start(Serfling, "db", &config);
+        },
+        here: &["agent-rejects-peers"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn a_web_server_has_its_port() {
+    check(&Trouble {
+        make: |it| {
+            kill(it);
+            let words = ["python3", "-m", "http.server", "7946"];
+            let mut server = it.hosts[3].inside.command(&words);
+            let server = server.stderr(Stdio::null()).stdout(Stdio::null());
+            it.other = Some(Killed(server.spawn().unwrap()));
+        },
+        here: &["foreign-service", "agent-stopped", "agent-unresponsive"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn left() {
+    check(&Trouble {
+        make: |it| {
+            it.db().agent.signal(Signal::INT);
+            ended(it);
+        },
+        here: &["left"],
+        end: Some(start),
+        after: &["left", "agent-stopped"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn removed() {
+    check(&Trouble {
+        make: |it| {
+            kill(it);
+            it.wait_failed();
+            it.nodes[1].ask("force-leave db");
+        },
+        here: &["removed"],
+        ..NOTHING
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn pruned() {
+    check(&Trouble {
+        make: |it| {
+            kill(it);
+            it.wait_failed();
+            it.nodes[1].ask("force-leave -prune db");
+        },
+        here: &["removed"],
+        ..NOTHING
+    });
+}
 
 fn ended(it: &Cluster<'_>) {
     until("it has ended", PATIENCE, &[], || !it.db().is_running());

@@ -6,37 +6,11 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use crate::Case::{self, Alone, Mixed};
 use crate::common::Killed;
 use crate::common::agent::Kind::{self, Serfling};
 use crate::stage::{Host, Network, Node, PATIENCE, together, until};
 
-pub(crate) const CASES: &[(&str, Case)] = &[
-    ("why: cut cable", Mixed(cut_cable)),
-    ("why: killed", Mixed(killed)),
-    ("why: killed, of two", Alone(killed_of_two)),
-    ("why: restarted at once", Alone(restarted)),
-    ("why: stopped", Mixed(stopped)),
-    ("why: paused for a while", Alone(paused)),
-    ("why: busy processor", Alone(busy)),
-    ("why: UDP dropped", Alone(udp_dropped)),
-    ("why: large packets dropped", Alone(large_dropped)),
-    ("why: it gets nothing", Alone(deaf)),
-    ("why: its firewall refuses all", Alone(refuses)),
-    ("why: one direction to one member", Alone(one_direction)),
-    ("why: a third of the packets lost", Alone(lossy)),
-    ("why: bad network of the accuser", Alone(accuser)),
-    ("why: cut off itself", Alone(cut_off)),
-    ("why: moved", Alone(moved)),
-    ("why: moved unannounced", Alone(moved_unannounced)),
-    ("why: address taken", Alone(address_taken)),
-    ("why: wrong key", Alone(wrong_key)),
-    ("why: wrong key from the start", Alone(stranger)),
-    ("why: removed", Alone(removed)),
-    ("why: left", Alone(left)),
-    ("why: shared name", Alone(shared_name)),
-    ("why: flapping", Alone(flapping)),
-];
+test_with_and_without_serf!(cut_cable, killed, stopped);
 
 pub(crate) const JOIN: &str = "-retry-join=10.0.0.1 -retry-interval=1s";
 
@@ -228,6 +202,8 @@ fn stopped(kind: Kind) {
     });
 }
 
+#[test]
+#[ignore = "needs namespaces"]
 fn killed_of_two() {
     let net = Network::new();
     let [one, two] = net.hosts();
@@ -239,6 +215,8 @@ fn killed_of_two() {
 }
 
 /// The node has the wrong key from the start, so it never becomes a member.
+#[test]
+#[ignore = "needs namespaces"]
 fn stranger() {
     let net = Network::new();
     let [one, two] = net.hosts();
@@ -257,6 +235,8 @@ fn stranger() {
 }
 
 /// The node restarts before it is declared failed, which takes half a minute with this profile.
+#[test]
+#[ignore = "needs namespaces"]
 fn restarted() {
     let answer = check("-profile=wan", "agent-stopped", |it| {
         it.db().agent.signal(Signal::KILL);
@@ -267,6 +247,8 @@ fn restarted() {
     assert_eq!(answer["failures"], 0, "{answer:#}");
 }
 
+#[test]
+#[ignore = "needs namespaces"]
 fn paused() {
     let answer = check("", "stalled", |it| {
         it.db().agent.signal(Signal::STOP);
@@ -278,6 +260,8 @@ fn paused() {
 }
 
 /// Simulates CPU starvation of db.
+#[test]
+#[ignore = "needs namespaces"]
 fn busy() {
     check("", "stalled", |it| {
         for _ in 0..12 {
@@ -289,6 +273,8 @@ fn busy() {
     });
 }
 
+#[test]
+#[ignore = "needs namespaces"]
 fn udp_dropped() {
     check("", "udp-blocked", |it| {
         drop_packets(&it.hosts[3], "meta l4proto udp")
@@ -296,6 +282,8 @@ fn udp_dropped() {
 }
 
 /// Simulates a tunnel whose MTU is smaller than the peers assume.
+#[test]
+#[ignore = "needs namespaces"]
 fn large_dropped() {
     // The best evidence is a push/pull that hangs, so the state must not compress well, and push/pulls must be frequent.
     let tag: String = (1..=50_u32)
@@ -313,12 +301,16 @@ fn large_dropped() {
     });
 }
 
+#[test]
+#[ignore = "needs namespaces"]
 fn deaf() {
     check("", "inbound-blocked", |it| {
         drop_at(&it.hosts[3], "input", "")
     });
 }
 
+#[test]
+#[ignore = "needs namespaces"]
 fn refuses() {
     check("", "inbound-blocked", |it| {
         let rules = "add table inet cut; add chain inet cut input { type filter hook input priority 0; }; \
@@ -329,18 +321,24 @@ fn refuses() {
     });
 }
 
+#[test]
+#[ignore = "needs namespaces"]
 fn one_direction() {
     check("", "broken-path", |it| {
         drop_at(&it.hosts[0], "input", "ip saddr 10.0.0.4");
     });
 }
 
+#[test]
+#[ignore = "needs namespaces"]
 fn lossy() {
     check("", "packet-loss", |it| {
         drop_packets(&it.hosts[3], "numgen random mod 100 lt 30");
     });
 }
 
+#[test]
+#[ignore = "needs namespaces"]
 fn accuser() {
     let answer = check("", "faulty-observer", |it| {
         drop_packets(&it.hosts[2], "numgen random mod 100 lt 40");
@@ -350,6 +348,8 @@ fn accuser() {
 }
 
 /// Asks the disconnected agent about itself.
+#[test]
+#[ignore = "needs namespaces"]
 fn cut_off() {
     let net = Network::new();
     let [one, two, three] = net.hosts();
@@ -368,10 +368,14 @@ pub(crate) fn renumber(host: &Host) {
     host.inside.ip("address add 10.0.0.9/24 dev eth0");
 }
 
+#[test]
+#[ignore = "needs namespaces"]
 fn moved() {
     check("", "address-changed", |it| renumber(&it.hosts[3]));
 }
 
+#[test]
+#[ignore = "needs namespaces"]
 fn moved_unannounced() {
     let net = Network::new();
     let [one, two, three] = net.hosts();
@@ -385,6 +389,8 @@ fn moved_unannounced() {
 }
 
 /// The machine is reinstalled under a different name.
+#[test]
+#[ignore = "needs namespaces"]
 fn address_taken() {
     check("", "address-reused", |it| {
         it.db().agent.signal(Signal::KILL);
@@ -393,6 +399,8 @@ fn address_taken() {
     });
 }
 
+#[test]
+#[ignore = "needs namespaces"]
 fn wrong_key() {
     let key = |byte: &str| format!("-encrypt={}==", byte.repeat(11));
     check(&key("AQ"), "key-mismatch", |it| {
@@ -402,6 +410,8 @@ fn wrong_key() {
     });
 }
 
+#[test]
+#[ignore = "needs namespaces"]
 fn removed() {
     let answer = check("", "removed", |it| {
         it.db().agent.signal(Signal::KILL);
@@ -412,6 +422,8 @@ fn removed() {
     assert!(verdict.contains("n2"), "{answer:#}");
 }
 
+#[test]
+#[ignore = "needs namespaces"]
 fn left() {
     check("", "left", |it| {
         it.db().agent.signal(Signal::INT);
@@ -419,6 +431,8 @@ fn left() {
     });
 }
 
+#[test]
+#[ignore = "needs namespaces"]
 fn shared_name() {
     check("", "name-conflict", |it| {
         let other = it.net.host("10.0.0.5");
@@ -427,6 +441,8 @@ fn shared_name() {
     });
 }
 
+#[test]
+#[ignore = "needs namespaces"]
 fn flapping() {
     let answer = check("", "agent-stopped", |it| {
         for round in 0..3 {
