@@ -1,38 +1,36 @@
-#!/usr/bin/env bash
-# Simulates a new user on a fresh, minimal Debian system: clones this repository and runs the README's first two commands
-# exactly as written. As root, it also installs and uninstalls the build.
+# tests/task quick-start [root|user] [run|test]
 #
-#   tests/scripts/fresh [root|user] [run|test]
+# Acts as a new user on a minimal Debian system: clones this repository and runs the README's first two commands exactly as
+# written. As root, it also installs and uninstalls the build. By default, both commands run as root and again as an unprivileged
+# user. Prints how long they took and which files they changed outside the clone.
 #
-# By default, both commands run as root and again as an unprivileged user. Prints how long they took and which files they
-# changed outside of the clone. Needs root, debootstrap, 5 GiB of disk and a Rust toolchain, which the new system borrows, as
-# well as this machine's settings for apt, cargo and certificates. SUITE and MIRROR tell debootstrap what to install.
-# RUNS=10 repeats the tests in the same clone, to find flaky tests.
-set -euo pipefail
-cd "$(dirname "$0")/../.."
+# Needs 5 GiB of disk space. The new system uses this machine's Rust toolchain and its settings for apt, cargo and certificates.
+# SUITE and MIRROR are passed to debootstrap. RUNS=10 repeats the tests in the same clone, to find flaky tests.
+require_root
+require debootstrap git unshare:util-linux
 work=$PWD/target/fresh
 
-# command_of NUMBER: prints that code block of the README.
-command_of() {
+# readme_block NUMBER: prints that code block of the README.
+readme_block() {
   awk -v wanted="$1" '/^```/ { code = !code; blocks += code; next } code && blocks == wanted' README.md
 }
 
-# The commands that the new user types. With `run`, a second shell polls the member list until the agent is up.
-newcomer() {
+# Runs the commands that the new user types. With `run`, this shell polls the member list until the agent is up.
+follow_readme() {
   set -m
   cd ~/serfling
   SECONDS=0
   if [ "$1" = test ]; then
     for _ in $(seq "$2"); do
-      bash -c "$(command_of 2)" || echo "exit code $?"
+      bash -c "$(readme_block 2)" || echo "exit code $?"
     done
   else
-    bash -c "$(command_of 1)" &
+    bash -c "$(readme_block 1)" &
     until target/release/serfling members 2>/dev/null; do
       kill -0 $! || exit
       sleep 0.1
     done
-    echo "== the first list of members as $(id -un): $SECONDS s"
+    echo "== time to the first member list as $(id -un): $SECONDS s"
     kill -INT -- -$!
     wait $! || true
     if [ "$(id -u)" = 0 ]; then
@@ -44,8 +42,8 @@ newcomer() {
   echo "== $1 as $(id -un): $SECONDS s"
 }
 
-# Runs in its own namespaces, so that everything it mounts and starts ends with it.
-inside() {
+# Runs in its own namespaces, so that its mounts and processes disappear when it exits.
+enter_system() {
   local system=$work/system home=/root rust
   [ "$1" = root ] || home=/home/$1
   rust=$(rustc --print sysroot)
@@ -64,18 +62,19 @@ inside() {
   pivot_root . old
   umount -l old
   rmdir old
-  exec su - "$1" -c "PATH=/opt/rust/bin:\$PATH; $(declare -f command_of newcomer); newcomer $2 ${RUNS:-1}"
+  exec su - "$1" -c "PATH=/opt/rust/bin:\$PATH; $(declare -f readme_block follow_readme); follow_readme $2 ${RUNS:-1}"
 }
 
-if [ "${1-}" = inside ]; then
-  inside "$2" "$3"
+if [ "${1-}" = --inside ]; then
+  enter_system "$2" "$3"
 fi
 
 if [ ! -e "$work/debian/ready" ]; then
   suite=${SUITE:-$(. /etc/os-release && echo "$VERSION_CODENAME")}
   rm -rf "$work/debian"
   mkdir -p "$work/debian"
-  debootstrap --variant=minbase --include=ca-certificates,git,gcc,libc6-dev "$suite" "$work/debian" ${MIRROR:-} >"$work/log" || { tail "$work/log"; exit 1; }
+  debootstrap --variant=minbase --include=ca-certificates,git,gcc,libc6-dev "$suite" "$work/debian" ${MIRROR:-} >"$work/log" ||
+    fail "debootstrap failed: $(tail "$work/log")"
   rm -f "$work"/debian/etc/apt/sources.list
   cp -r /etc/apt/sources.list* /etc/apt/apt.conf.d "$work/debian/etc/apt/"
   cp -L /etc/resolv.conf "$work/debian/etc/"
@@ -87,8 +86,8 @@ for user in ${1:-root user}; do
   for part in ${2:-run test}; do
     rm -rf "$work"/{changes,overlay}
     mkdir -p "$work"/{changes,overlay,system}
-    unshare --mount --pid --fork --kill-child "$0" inside "$user" "$part"
-    echo "changed outside of the clone:"
+    unshare --mount --pid --fork --kill-child tests/task quick-start --inside "$user" "$part"
+    echo "Files changed outside the clone:"
     (cd "$work/changes" && find . \( -path ./root -o -path ./home -o -path ./tmp \) -prune -o -type f -print | head)
   done
 done

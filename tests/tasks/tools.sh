@@ -1,13 +1,9 @@
-#!/usr/bin/env bash
-# Downloads the external tools that the tests need and that are missing on this machine: tests/scripts/tools
+# tests/task tools
 #
-# The tools come from Debian packages and are only unpacked under target/tools: nothing is installed, no service starts, and
-# root is not needed. tests/run has target/tools/bin in its PATH. `cargo clean` removes everything.
-set -euo pipefail
-cd "$(dirname "$0")/../.."
+# Downloads the programs that the tests need and that this machine lacks. They come from Debian packages and are only unpacked
+# under target/tools: nothing is installed, no service starts, and root is not needed. `cargo clean` removes everything.
 tools=$PWD/target/tools
 root=$tools/root
-export PATH="$PATH:/usr/sbin:/sbin:$tools/bin"
 
 programs=()
 packages=()
@@ -42,7 +38,7 @@ etcd etcd-server
 busybox busybox-static
 END
 
-# Python agent clients and a DNS resolver. The Serf clients are old: serfclient needs an old setuptools, asyncserf the other pins.
+# Python client libraries. The Serf clients are unmaintained: serfclient needs an old setuptools, and asyncserf the other pins.
 clients=(dnspython py-consul serfclient 'setuptools<81' asyncserf async-generator 'anyio<4' 'msgpack<1')
 has_clients() { [ "$(cat "$tools/python/clients" 2>/dev/null)" = "${clients[*]}" ]; }
 has_pip() { python3 -m pip --version >/dev/null 2>&1; }
@@ -68,7 +64,7 @@ unpack() {
   echo "$(wc -w <<<"$new") packages, $(du -sm "$root" | cut -f1) MB"
 }
 
-# Where unpacked programs find their libraries and other files.
+# Prints the environment in which the unpacked programs find their libraries and data files.
 environment() {
   mkdir -p "$root/usr/etc/fish"
   cd "$root"
@@ -82,8 +78,8 @@ export FPATH=$(find usr/share/zsh/functions -type d -printf '$root/%p:' 2>/dev/n
 END
 }
 
-# script NAME LINE: writes a program.
-script() {
+# wrapper NAME COMMAND: writes a wrapper script to target/tools/bin.
+wrapper() {
   mkdir -p "$tools/bin"
   printf '#!/bin/sh\n%s\n' "$2" >"$tools/bin/$1"
   chmod +x "$tools/bin/$1"
@@ -91,23 +87,23 @@ script() {
 
 if [ "${#packages[@]}" != 0 ]; then
   if ! command -v apt-get >/dev/null; then
-    echo "There is no apt-get, which would get: ${programs[*]}. Tests that need them are skipped."
+    echo "warning: cannot download ${programs[*]:-pip} without apt-get; install them with your package manager" >&2
   else
-    echo "Getting ${programs[*]:-pip} for the tests. This installs nothing: they are unpacked below target/tools."
+    echo "Downloading ${programs[*]:-pip} into target/tools. Nothing is installed."
     unpack "${packages[@]}"
     environment >"$tools/environment"
     for program in "${programs[@]}"; do
-      # Some are links, wrappers or static.
+      # Some packages name the real executable NAME.bin or NAME-static.
       path=$(cd "$root" && find bin sbin usr/bin usr/sbin -xtype f \( -name "$program" -o -name "$program.bin" -o -name "$program-static" \) |
         sort | tail -1)
-      script "$program" ". \"\${0%/*}/../environment\"; exec \"\$root/$path\" \"\$@\""
+      wrapper "$program" ". \"\${0%/*}/../environment\"; exec \"\$root/$path\" \"\$@\""
     done
   fi
 fi
-if ! has_clients && command -v python3 >/dev/null; then
+if ! has_clients && command -v python3 >/dev/null && { has_pip || [ -d "$root/usr/share/python-wheels" ]; }; then
   pip=(-m pip)
   has_pip || pip=("$(echo "$root"/usr/share/python-wheels/pip-*.whl)/pip")
   PIP_ROOT_USER_ACTION=ignore python3 "${pip[@]}" install --quiet --upgrade --disable-pip-version-check --target "$tools/python" "${clients[@]}"
   echo "${clients[*]}" >"$tools/python/clients"
-  script python-clients 'PYTHONPATH=${0%/*}/../python exec python3 "$@"'
+  wrapper python-clients 'PYTHONPATH=${0%/*}/../python exec python3 "$@"'
 fi

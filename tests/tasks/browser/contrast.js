@@ -1,4 +1,4 @@
-/* The lowest contrast between a text on the page and what is behind it (WCAG 2.2, 1.4.3, wants 4.5), and that text. */
+/* Returns the lowest contrast ratio between any text and its background, and that text. WCAG 2.2, section 1.4.3, requires 4.5. */
 const canvas = document.createElement("canvas").getContext("2d", { willReadFrequently: true });
 function parts(color) {
   canvas.clearRect(0, 0, 1, 1);

@@ -1,9 +1,7 @@
-#!/usr/bin/env python3
-"""Compares the public interface of the library with the last one, docs/interface.txt: tests/scripts/interface [--update]
+"""Compares the library's public API with the snapshot in docs/interface.txt. Run it with `tests/task api [--update]`.
 
-The interface is what rustdoc shows: declarations, methods and implemented traits, without the texts. Run `cargo doc --no-deps`
-before. A change fails, so that nobody breaks an embedder's program unawares. docs/embedding.md says which version may have which
-changes; `--update` accepts them.
+The API is extracted from rustdoc's output: declarations, methods and trait implementations, without their documentation. Any
+difference fails the check, so that breaking changes are deliberate. docs/embedding.md describes the versioning policy.
 """
 
 import difflib
@@ -12,9 +10,8 @@ import re
 import sys
 from pathlib import Path
 
-ROOT = Path(__file__).parents[2]
-DOCUMENTATION = ROOT / "target/doc/serfling"
-LAST = ROOT / "docs/interface.txt"
+DOCUMENTATION = Path(sys.argv[1])
+SNAPSHOT = Path("docs/interface.txt")
 
 # Declarations, methods and implemented traits.
 CODE = re.compile(r'<pre class="rust item-decl"><code>(.*?)</code></pre>|<h[34] class="code-header">(.*?)</h[34]>', re.S)
@@ -49,17 +46,15 @@ def interface():
 
 
 def main():
-    if not DOCUMENTATION.exists():
-        sys.exit("run `cargo doc --no-deps` before")
-    now = [line for item in interface() for line in item.split("\n")]
-    if sys.argv[1:] == ["--update"]:
-        LAST.write_text("\n".join(now).strip() + "\n")
+    current = [line for item in interface() for line in item.split("\n")]
+    if sys.argv[2:] == ["--update"]:
+        SNAPSHOT.write_text("\n".join(current).strip() + "\n")
         return
-    last = LAST.read_text().splitlines()
-    changes = list(difflib.unified_diff(last, "\n".join(now).strip().splitlines(), "last", "now", lineterm=""))
+    previous = SNAPSHOT.read_text().splitlines()
+    changes = list(difflib.unified_diff(previous, "\n".join(current).strip().splitlines(), "snapshot", "current", lineterm=""))
     if changes:
         print("\n".join(changes))
-        sys.exit("The public interface has changed. If the next version may have this, run tests/scripts/interface --update")
+        sys.exit("The public API has changed. If that is intended, run: tests/task api --update")
 
 
 main()

@@ -1,9 +1,7 @@
-#!/usr/bin/env python3
-"""The status page in a real browser, before a real cluster of both kinds of agents, and before a made-up one of 300 members.
+"""Tests the status page in headless Chromium. Run it with `tests/task browser [DIRECTORY]`.
 
-Members appear and fail while it is open, filters and links work, a keyed agent asks for its key, nothing is loaded from elsewhere,
-and what a dead agent said last is greyed out. Takes `cargo build`, the reference's agent, and Debian's packages chromium and
-chromium-driver. With a folder as argument it leaves screenshots there, which takes two minutes more: the rates want something to show.
+The page is tested against a real cluster of serfling and Serf agents, and against a mock agent with 300 members. With a directory,
+the test also saves screenshots there. That takes two more minutes, because the charts need traffic to show.
 """
 
 import fcntl
@@ -19,11 +17,11 @@ import tempfile
 import time
 import urllib.request
 
-from crowd import Agent
+from mock_agent import Agent
 from webdriver import Browser, wait_for
 
 CONTRAST = pathlib.Path(__file__).with_name("contrast.js").read_text()
-PROGRAM = pathlib.Path(__file__).parents[3] / "target/debug/serfling"
+PROGRAM = sys.argv[1]
 
 
 PORTS = iter(range(20_000 + os.getpid() % 113 * 100, 32_000))
@@ -31,7 +29,7 @@ LOCKS = []
 
 
 def free_ports(count):
-    """Below those of outgoing connections, and locked against the other tests, as `tests/common/ports.rs` does."""
+    """Reserves ports below the ephemeral range, with the same lock files as `tests/common/ports.rs`."""
     ports = []
     while len(ports) < count:
         port = next(PORTS)
@@ -49,7 +47,7 @@ def free_ports(count):
 
 
 class Cluster:
-    """Agents of both kinds; the first one serves HTTP."""
+    """A cluster of serfling and Serf agents, all of which join the first agent."""
 
     def __init__(self):
         self.agents = {}
@@ -73,8 +71,8 @@ class Cluster:
 
 def put(base, path, body=b""):
     request = urllib.request.Request(base + path, body, method="PUT")
-    with urllib.request.urlopen(request, timeout=30) as answer:
-        return answer.read()
+    with urllib.request.urlopen(request, timeout=30) as response:
+        return response.read()
 
 
 def names(browser):
@@ -86,7 +84,7 @@ def text(browser, selector):
 
 
 def cause(browser, rows):
-    """Why db2 has failed, as these rows say."""
+    """The cause of failure that these rows show for db2."""
     row = f"[...document.querySelectorAll('{rows}')].find(row => row.textContent.includes('db2'))"
     return browser.run(f"return {row}?.querySelector('{'span:nth-child(2)' if 'gone' in rows else '.status'}')?.{'textContent' if 'gone' in rows else 'title'}")
 
@@ -100,17 +98,17 @@ def test_live_cluster(browser, cluster, base):
     for name in ("queue1", "backup1", "legacy1"):
         cluster.start(name, "-tag", "role=" + name[:-1], "-tag", "dc=west", program="serf")
     wait_for("members appear", lambda: len(names(browser)) == 8)
-    wait_for("all are well", lambda: text(browser, "#verdict") == "All 8 members are alive")
+    wait_for("all members are alive", lambda: text(browser, "#verdict") == "All 8 members are alive")
     put(base, "/v1/event/fire/deploy", b"1.4.2")
     wait_for("an event is shown", lambda: "deploy 1.4.2" in text(browser, "#events"))
 
     cluster.kill("db2")
     cluster.kill("legacy1")
-    wait_for("failures are told", lambda: text(browser, "#verdict") == "2 of 8 members have failed")
-    told = text(browser, "#gone")
-    assert "db2" in told and "reported by" in told, told
-    assert sorted(names(browser)[:2]) == ["db2", "legacy1"], "who failed comes first"
-    wait_for("the cause is told at the top and beside the member", lambda: cause(browser, "#gone li") and cause(browser, "#gone li") == cause(browser, "#rows tr"))
+    wait_for("the failures are shown", lambda: text(browser, "#verdict") == "2 of 8 members have failed")
+    summary = text(browser, "#gone")
+    assert "db2" in summary and "reported by" in summary, summary
+    assert sorted(names(browser)[:2]) == ["db2", "legacy1"], "failed members are listed first"
+    wait_for("the cause is shown in the summary and in the member's row", lambda: cause(browser, "#gone li") and cause(browser, "#gone li") == cause(browser, "#rows tr"))
     assert "role=db" in text(browser, "#rows [data-key=db2]"), "a failed member keeps its tags"
     wait_for("chart values have labels", lambda: re.search(r"6 alive.*2 failed.*peak \d", text(browser, "#curves")))
     heights = set(browser.run("return [...document.querySelectorAll('#rows tr')].map(row => Math.round(row.getBoundingClientRect().height))"))
@@ -119,9 +117,9 @@ def test_live_cluster(browser, cluster, base):
     browser.type("#filter", "role=db east")
     wait_for("the filter works", lambda: names(browser) == ["db2", "db1"])
     browser.run("location.reload()")
-    wait_for("the address keeps the filter", lambda: names(browser) == ["db2", "db1"])
+    wait_for("the URL preserves the filter", lambda: names(browser) == ["db2", "db1"])
     browser.type("#filter", "\ue00c")
-    wait_for("escape clears it", lambda: len(names(browser)) == 8)
+    wait_for("Escape clears the filter", lambda: len(names(browser)) == 8)
     browser.click("#rows [data-of='dc=west']")
     wait_for("a click on a tag filters", lambda: names(browser) == ["legacy1", "backup1", "queue1"])
     browser.type("#filter", "\ue00c")
@@ -135,7 +133,7 @@ def test_member(browser):
     browser.click("#member .copy")
     wait_for("the name is copied", lambda: "copied" in browser.run("return getComputedStyle(document.querySelector('#member .copy'), '::after').content"))
     browser.run("history.back()")
-    wait_for("the way back closes it", lambda: not browser.run("return document.getElementById('member').open"))
+    wait_for("the back button closes the view", lambda: not browser.run("return document.getElementById('member').open"))
 
 
 def test_sending(browser):
@@ -145,15 +143,15 @@ def test_sending(browser):
         browser.click(f"[name=kind][value={kind}]")
         browser.run("document.querySelector('#letter [name=name]').value = ''")
         browser.type("#letter [name=name]", name + "\n")
-        wait_for("it asks", lambda: f"Send the {kind} “{name}”" in text(browser, "#sure"))
+        wait_for("the page asks for confirmation", lambda: f"Send the {kind} “{name}”" in text(browser, "#sure"))
         assert f"{name}" not in text(browser, "#events")
         browser.click("#go")
-        wait_for("it is sent", lambda: result in text(browser, "#sure"))
+        wait_for("the result is shown", lambda: result in text(browser, "#sure"))
         browser.run("document.getElementById('send').close()")
-        wait_for("it is told", lambda: name in text(browser, "#events"))
+        wait_for("the event list shows the name", lambda: name in text(browser, "#events"))
 
 
-def test_outcomes(browser, folder):
+def test_outcomes(browser, directory):
     """A query from the page targets nodes by tag, and shows one row per node."""
     cluster, [port] = Cluster(), free_ports(1)
     handlers = {"web-1": "echo deployed $(cat)", "web-2": "echo No space left on device; exit 2", "web-3": None, "web-4": "sleep 5", "web-6": None}
@@ -181,66 +179,66 @@ def test_outcomes(browser, folder):
         rows = browser.run("return [...document.querySelectorAll('#outcomes li')].map(row => row.children[0].textContent + ' ' + row.children[1].textContent)")
         assert rows == ["web-2 failed", "web-4 timed-out", "web-5 unreachable", "web-6 down", "web-3 no-handler", "web-1 ok"], rows
         assert "No space left on device" in text(browser, "#outcomes")
-        if folder:
+        if directory:
             browser.resize(1100, 860)
             browser.run("setTheme('light')")
-            browser.screenshot(folder / "ui-outcomes.png")
+            browser.screenshot(directory / "ui-outcomes.png")
             browser.resize(1280, 1130)
     finally:
         cluster.close()
 
 
-def test_nothing_from_elsewhere(browser, base):
+def test_no_external_resources(browser, base):
     loaded = browser.run("return performance.getEntriesByType('resource').map(entry => entry.name)")
     assert loaded and all(name.startswith((base, "data:")) for name in loaded), loaded
     assert browser.complaints() == []
 
 
-def test_silence(browser, cluster):
+def test_unresponsive_agent(browser, cluster):
     agent = cluster.agents["web1"]
     agent.send_signal(signal.SIGSTOP)
-    is_old = lambda: (
+    is_stale = lambda: (
         text(browser, "#verdict") == "web1 is not responding" and " old" in text(browser, "#counts")
         and browser.run("return getComputedStyle(document.querySelector('main > div')).filter") == "grayscale(1)"
     )
-    wait_for("the silence is told", is_old)
+    wait_for("the agent is shown as unresponsive", is_stale)
     agent.send_signal(signal.SIGCONT)
-    wait_for("it is back", lambda: "have failed" in text(browser, "#verdict") and text(browser, "#link") == "live")
+    wait_for("the page reconnects", lambda: "have failed" in text(browser, "#verdict") and text(browser, "#link") == "live")
     cluster.kill("web1")
-    wait_for("the death is told", is_old)
+    wait_for("the killed agent is shown as unresponsive", is_stale)
 
 
-def test_return(browser):
-    """An agent that starts again misses those who were there before."""
+def test_missing_members(browser):
+    """A restarted agent lists the members in its snapshot that have not rejoined."""
     cluster, [port] = Cluster(), free_ports(1)
-    with tempfile.TemporaryDirectory() as folder:
-        keeper = ("keeper", f"-snapshot={folder}/snapshot", f"-http-addr=127.0.0.1:{port}")
+    with tempfile.TemporaryDirectory() as directory:
+        keeper = ("keeper", f"-snapshot={directory}/snapshot", f"-http-addr=127.0.0.1:{port}")
         try:
             cluster.start(*keeper)
             cluster.start("lost1")
             page = f"http://127.0.0.1:{port}/ui/"
-            wait_for("the agent answers", lambda: urllib.request.urlopen(page, timeout=5))
+            wait_for("the agent responds", lambda: urllib.request.urlopen(page, timeout=5))
             browser.open(page)
-            wait_for("both are there", lambda: text(browser, "#verdict") == "All 2 members are alive")
-            wait_for("the snapshot knows it", lambda: "lost1" in pathlib.Path(folder, "snapshot").read_text())
+            wait_for("both members are listed", lambda: text(browser, "#verdict") == "All 2 members are alive")
+            wait_for("the snapshot contains the member", lambda: "lost1" in pathlib.Path(directory, "snapshot").read_text())
             cluster.kill("lost1")
             cluster.kill("keeper")
             cluster.start(*keeper)
-            wait_for("one is missed", lambda: text(browser, "#verdict") == "1 node has not rejoined")
+            wait_for("the member is shown as missing", lambda: text(browser, "#verdict") == "1 node has not rejoined")
             assert names(browser)[0] == "lost1" and "has not rejoined" in text(browser, "#gone")
         finally:
             cluster.close()
 
 
 def test_focus(browser, agent):
-    """The keyboard's place and a selected text stay while figures change and members move."""
+    """Keyboard focus and text selection survive updates that reorder the rows."""
     browser.run("document.querySelector('#rows [data-of=backup8]').focus(); getSelection().selectAllChildren(document.querySelector('#rows [data-of=backup8]'))")
     at = "return [document.activeElement.dataset.of, String(getSelection()), [...document.querySelectorAll('#rows .name')].indexOf(document.activeElement)]"
     name, selected, place = browser.run(at)
     assert (name, selected) == ("backup8", "backup8"), (name, selected)
     agent.coordinates[7]["Coord"]["Height"] += 0.5
     agent.members[69]["Status"] = 3
-    wait_for("the list is another", lambda: browser.run(at)[2] != place)
+    wait_for("the rows are reordered", lambda: browser.run(at)[2] != place)
     assert browser.run(at)[:2] == ["backup8", "backup8"]
 
 
@@ -252,7 +250,7 @@ def test_contrast(browser):
 
 
 def test_many_tabs(browser, base):
-    """A browser opens six connections to an address for all of its tabs together."""
+    """Browsers allow only six connections per origin, shared by all tabs."""
     first = browser.window()
     tabs = [browser.open_tab(base + "/ui/") for _ in range(7)]
     for tab in tabs:
@@ -262,63 +260,63 @@ def test_many_tabs(browser, base):
     browser.switch(first)
 
 
-def look_at_all_sizes(browser, folder, name):
-    """Nothing is wider than the window. With a folder, pictures are left there."""
+def check_viewport_sizes(browser, directory, name):
+    """Checks that the page never overflows horizontally. Saves screenshots if a directory is given."""
     for width in (1440, 1024, 390):
         browser.resize(width, 1130)
         overflow = browser.run("return document.documentElement.scrollWidth - document.documentElement.clientWidth")
         assert overflow == 0, f"{overflow} pixels too wide at {width}"
-        for theme in ("dark", "light") if folder else ():
+        for theme in ("dark", "light") if directory else ():
             browser.click("#theme")
-            browser.screenshot(folder / f"{name}-{width}-{theme}.png")
+            browser.screenshot(directory / f"{name}-{width}-{theme}.png")
     browser.resize(1280, 1130)
 
 
-def test_crowd(browser, folder):
+def test_large_cluster(browser, directory):
     """300 members, some with the longest names, IPv6 addresses, ten tags, or markup."""
     agent = Agent()
     browser.open(agent.base + "/ui/")
-    wait_for("all are shown", lambda: len(names(browser)) == 302)
+    wait_for("all members are shown", lambda: len(names(browser)) == 302)
     assert "owned" not in browser.run("return document.title")
     statuses = browser.run("return [...document.querySelectorAll('#rows tr')].map(row => row.className)")
     assert statuses[:6] == ["failed", "failed", "missing", "missing", "suspected", "alive"] and statuses[-2:] == ["left"] * 2
     assert re.search(r"for 1 d 6 h, since \d+ \w{3} \d\d:\d\d", text(browser, "#gone")), "times of other days have a date"
-    look_at_all_sizes(browser, folder, "ui-crowd")
+    check_viewport_sizes(browser, directory, "ui-crowd")
     test_focus(browser, agent)
     test_contrast(browser)
     agent.is_dead = True
-    wait_for("the silence is told", lambda: "is not responding" in text(browser, "#verdict"))
+    wait_for("the agent is shown as unresponsive", lambda: "is not responding" in text(browser, "#verdict"))
     test_contrast(browser)
 
 
-def test_key(cluster):
+def test_auth_token(cluster):
     [port] = free_ports(1)
     with tempfile.NamedTemporaryFile("w", suffix=".json") as file:
         json.dump({"rpc_auth": "open sesame", "encrypt_key": "MDEyMzQ1Njc4OWFiY2RlZg=="}, file)
         file.flush()
         cluster.start("keyed", f"-config-file={file.name}", f"-http-addr=127.0.0.1:{port}")
         base = f"http://127.0.0.1:{port}"
-        wait_for("the agent answers", lambda: urllib.request.urlopen(base + "/ui/", timeout=5))
+        wait_for("the agent responds", lambda: urllib.request.urlopen(base + "/ui/", timeout=5))
     browser = Browser(free_ports(1)[0], 900, 700)
     try:
         browser.open(base + "/ui/")
         is_open = "return document.getElementById('lock').open"
-        wait_for("the key is asked for", lambda: browser.run(is_open))
+        wait_for("the page asks for the token", lambda: browser.run(is_open))
         assert names(browser) == []
         browser.type("#key", "wrong\n")
-        wait_for("a wrong key is told", lambda: browser.run("return !document.getElementById('wrong').hidden"))
-        wait_for("it is asked for again", lambda: browser.run(is_open))
+        wait_for("a wrong token is rejected", lambda: browser.run("return !document.getElementById('wrong').hidden"))
+        wait_for("the page asks again", lambda: browser.run(is_open))
         browser.type("#key", "open sesame\n")
-        wait_for("the members are there", lambda: "keyed" in names(browser))
+        wait_for("the members are shown", lambda: "keyed" in names(browser))
         assert not browser.run(is_open)
         browser.click("[data-do=keys]")
-        wait_for("the encryption key is told, but not all of it", lambda: "MDEy… installed on 1 of 1, primary on 1" in text(browser, "#health"))
+        wait_for("only a prefix of the encryption key is shown", lambda: "MDEy… installed on 1 of 1, primary on 1" in text(browser, "#health"))
     finally:
         browser.close()
 
 
 def make_traffic(base):
-    """For two minutes, so that the page has something to show."""
+    """Sends events and queries for two minutes, to fill the charts."""
     for round in range(12):
         put(base, "/v1/event/fire/deploy", f"1.4.{round + 3}".encode())
         put(base, "/v1/query/load?timeout=1s")
@@ -332,30 +330,31 @@ def main():
         [port] = free_ports(1)
         base = f"http://127.0.0.1:{port}"
         cluster.start("web1", f"-http-addr=127.0.0.1:{port}", "-tag", "role=web", "-tag", "dc=east")
-        wait_for("the agent answers", lambda: urllib.request.urlopen(base + "/ui/", timeout=5))
+        wait_for("the agent responds", lambda: urllib.request.urlopen(base + "/ui/", timeout=5))
         browser = Browser(free_ports(1)[0], 1280, 1130)
         test_live_cluster(browser, cluster, base)
         test_member(browser)
         test_sending(browser)
-        test_nothing_from_elsewhere(browser, base)
+        test_no_external_resources(browser, base)
         test_many_tabs(browser, base)
-        folder = pathlib.Path(sys.argv[1]) if len(sys.argv) > 1 else None
-        if folder:
+        directory = pathlib.Path(sys.argv[2]) if len(sys.argv) > 2 else None
+        if directory:
+            directory.mkdir(parents=True, exist_ok=True)
             make_traffic(base)
-        look_at_all_sizes(browser, folder, "ui")
-        test_silence(browser, cluster)
-        if folder:
+        check_viewport_sizes(browser, directory, "ui")
+        test_unresponsive_agent(browser, cluster)
+        if directory:
             wait_for("some time has passed", lambda: re.search(r"2\d s old", text(browser, "#counts")))
-            look_at_all_sizes(browser, folder, "ui-dead")
-        test_return(browser)
-        test_outcomes(browser, folder)
-        test_crowd(browser, folder)
-        test_key(cluster)
+            check_viewport_sizes(browser, directory, "ui-dead")
+        test_missing_members(browser)
+        test_outcomes(browser, directory)
+        test_large_cluster(browser, directory)
+        test_auth_token(cluster)
     finally:
         if browser:
             browser.close()
         cluster.close()
-    print("the page works")
+    print("All browser tests passed.")
 
 
 main()

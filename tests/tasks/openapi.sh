@@ -1,22 +1,21 @@
-#!/usr/bin/env bash
-# Sends valid and invalid requests generated from `dist/openapi.yaml`. The agent must survive and return only documented statuses.
-# Needs `cargo build` and Python; schemathesis is installed next to the build. Requests that contact other hosts, stop the agent or
-# never complete are excluded. Takes a minute; an argument sets the number of random requests for each path.
-set -euo pipefail
-cd "$(dirname "$0")/../.."
-
+# tests/task openapi [REQUESTS]
+#
+# Sends valid and invalid requests generated from dist/openapi.yaml, REQUESTS random ones per path. The agent must survive and
+# return only documented status codes. Requests that contact other hosts, stop the agent or never complete are excluded.
+require python3 curl
 venv=target/openapi-venv
 "$venv/bin/schemathesis" --version 2>/dev/null || {
-  python3 -m venv "$venv"
+  python3 -m venv "$venv" || fail "this task needs Python's venv module. On Debian: apt-get install python3-venv"
   "$venv/bin/pip" install --quiet --disable-pip-version-check schemathesis
 }
+cargo build
 read -r gossip rpc http < <(python3 -c '
 import socket
 free = [socket.create_server(("127.0.0.1", 0)) for _ in range(3)]
 print(*(socket.getsockname()[1] for socket in free))')
 log=$(mktemp)
 # Complete queries once the only node has responded, or immediately if none matches. Otherwise each would take three seconds.
-target/debug/serfling agent -config-file=<(echo '{"query_early_done": true, "event_handlers": ["query=echo yes"]}') \
+"${CARGO_TARGET_DIR:-target}/debug/serfling" agent -config-file=<(echo '{"query_early_done": true, "event_handlers": ["query=echo yes"]}') \
   -node=n1 -bind=127.0.0.1:"$gossip" -rpc-addr=127.0.0.1:"$rpc" -http-addr=127.0.0.1:"$http" >"$log" 2>&1 &
 agent=$!
 trap 'kill "$agent" 2>/dev/null || true; rm -f "$log"' EXIT
@@ -39,5 +38,5 @@ PYTHONPATH=target SCHEMATHESIS_HOOKS=openapi_formats "$venv/bin/schemathesis" \
   --config-file <(echo "checks.positive_data_acceptance.expected-statuses = $accepted") run target/openapi.yaml --url "http://127.0.0.1:$http" \
   --exclude-path /v1/agent/leave --exclude-path '/v1/agent/join/{address}' --exclude-path /v1/event/stream \
   --phases examples,coverage,fuzzing --max-examples "${1:-50}" --request-timeout 30 --generation-deterministic --no-color
-kill -0 "$agent" || { cat "$log"; exit 1; }
-echo "the agent is well: $(curl --silent "http://127.0.0.1:$http/v1/agent/members")"
+kill -0 "$agent" || fail "the agent exited: $(cat "$log")"
+echo "The agent is still running: $(curl --silent "http://127.0.0.1:$http/v1/agent/members")"

@@ -1,0 +1,42 @@
+# tests/task mutations [NAME...]
+#
+# Mutation testing: applies each patch in tests/tasks/mutations to a copy of the sources, and reports which seed or test catches
+# the bug. SEEDS selects the range of seeds.
+require_tool patch
+patches=$PWD/tests/tasks/mutations
+copy=$PWD/target/mutations
+seeds=${SEEDS:-0..24}
+
+simulate() { cargo test --profile simulation --test simulate -- --first "$@"; }
+
+mkdir -p "$copy"
+names=("$@")
+[ $# != 0 ] || mapfile -t names < <(basename -s .patch "$patches"/*.patch)
+missed=0
+for name in "${names[@]}"; do
+  [ -f "$patches/$name.patch" ] || fail "there is no mutation named $name in tests/tasks/mutations"
+  for part in Cargo.toml Cargo.lock build.rs README.md docs src tests benches examples; do
+    # Fresh copies have new timestamps, so cargo also rebuilds the files that the previous patch changed.
+    rm -rf "${copy:?}/$part"
+    cp -R "$part" "$copy/"
+  done
+  log=$copy/$name.log
+  if ! patch --silent --force -d "$copy" -p1 <"$patches/$name.patch" >"$log" 2>&1; then
+    result="patch does not apply; see $log"
+    missed=1
+  elif (
+    cd "$copy"
+    simulate --seeds "$seeds" --nodes 8 --minutes 2 &&
+      simulate --churn --seeds 0..2 --nodes 8 --minutes 20 &&
+      simulate --siege --seeds 0..8 &&
+      cargo test --profile simulation --test simulation
+  ) >"$log" 2>&1; then
+    result="NOT CAUGHT by seeds $seeds or the tests"
+    missed=1
+  elif ! result=$(grep -m1 -oE 'SEED [0-9]+|^test .*FAILED$' "$log"); then
+    result="build failed; see $log"
+    missed=1
+  fi
+  printf '%-10s %-24s %s\n' "$name" "$result" "$(head -1 "$patches/$name.patch")"
+done
+exit $missed

@@ -1,0 +1,179 @@
+# tests/task systemd [PACKAGE]
+#
+# Follows the documentation on three systemd containers: installs serfling, forms an encrypted cluster, rotates the encryption
+# key, restarts after a power failure, upgrades, runs handlers and serves DNS under the service, and decommissions a machine.
+# The commands are code blocks from the documentation.
+#
+# PACKAGE comes from `dist/release x86_64`. Without it, `dist/install` installs a local release build.
+require_root
+require debootstrap systemd-nspawn:systemd-container ip:iproute2 pgrep:procps ssh-keygen:openssh-client
+package=${1:-}
+if [ -n "$package" ]; then
+  [ -f "$package" ] || fail "$package does not exist; build it with: dist/release x86_64"
+else
+  cargo build --release
+fi
+
+work=$(mktemp -d)
+system=$PWD/target/systemd
+bridge=serfling-test
+machines=()
+stop() {
+  local machine
+  for machine in "${machines[@]}"; do kill "$machine" || true; done 2>/dev/null
+  for machine in "${machines[@]}"; do wait "$machine" || true; done 2>/dev/null
+  machines=()
+}
+trap 'stop; ip link delete $bridge; rm -rf "$work"' EXIT
+
+# block PAGE HEADING [NUMBER]: prints that code block, with this cluster's addresses, names and key substituted.
+block() {
+  awk -v heading="## $2" -v wanted="${3:-1}" '
+    /^## / { here = $0 == heading }
+    here && /^ *```sh/ { code = ++blocks == wanted; next }
+    /^ *```/ { code = 0 }
+    code { print; found = 1 }
+    END { if (!found) { print "no such block: " heading >"/dev/stderr"; exit 1 } }' "$1" |
+    sed "s|10\.0\.0\.|10.99.7.|g; s|KEY|$key|; s|web1\.node|machine1.node|"
+}
+# run_on NUMBER COMMANDS: runs the commands on that machine, in root's home directory.
+run_on() {
+  local leader
+  leader=$(pgrep -P "${machines[$1 - 1]}")
+  nsenter -t "$leader" -m -u -i -n -p -w env -i PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/root \
+    bash -ec "cd /root/serfling; $2" </dev/null
+}
+# follow NUMBER PAGE HEADING [NUMBER]: runs that code block on that machine.
+follow() {
+  local commands
+  commands=$(block "${@:2}")
+  run_on "$1" "set -x; $commands" >"$work/output" 2>&1 || fail "$(cat "$work/output")"
+}
+expect() { wait_until "$@" || fail "timed out waiting for: $*"; }
+start() {
+  local machine
+  for machine in 1 2 3; do
+    setsid systemd-nspawn --quiet --directory="$work/$machine" --boot --register=no --keep-unit --network-bridge=$bridge <>/dev/null >"$work/$machine.log" 2>&1 &
+    machines+=($!)
+  done
+}
+# Assigns an address, as a DHCP server would.
+connect() {
+  local machine
+  for machine in 1 2 3; do
+    expect run_on $machine "ip link set host0 up; ip address add 10.99.7.$machine/24 dev host0"
+  done
+}
+wait_for_cluster() {
+  local machine
+  for machine in 1 2 3; do run_on $machine "serfling members -status=alive -wait=3 -timeout=60s" >/dev/null; done
+}
+
+ip link add $bridge type bridge
+ip link set $bridge up
+if [ ! -e "$system/ready" ]; then
+  rm -rf "$system"
+  debootstrap --variant=minbase --include=systemd-sysv,dbus,sudo,iproute2,openssh-server,nginx-light \
+    "$(. /etc/os-release && echo "$VERSION_CODENAME")" "$system" >/dev/null
+  touch "$system/ready"
+fi
+key=$(head -c 32 /dev/urandom | base64)
+ssh-keygen -q -t ed25519 -N '' -f "$work/id_ed25519"
+for machine in 1 2 3; do
+  cp -a "$system" "$work/$machine"
+  echo machine$machine >"$work/$machine/etc/hostname"
+  echo "127.0.1.1 machine$machine" >>"$work/$machine/etc/hosts"
+  install -D -m 600 "$work/id_ed25519" "$work/$machine/root/.ssh/id_ed25519"
+  install -m 600 "$work/id_ed25519.pub" "$work/$machine/root/.ssh/authorized_keys"
+  echo "StrictHostKeyChecking accept-new" >"$work/$machine/root/.ssh/config"
+  mkdir "$work/$machine/root/serfling"
+  [ -z "$package" ] || cp "$package" "$work/$machine/root/serfling/"
+done
+# Only the first machine has a clone with a build.
+cp -r dist examples "$work/1/root/serfling"
+[ -n "$package" ] || install -D "${CARGO_TARGET_DIR:-target}/release/serfling" "$work/1/root/serfling/target/release/serfling"
+
+start
+connect
+for machine in 1 2 3; do expect run_on $machine "systemctl is-active -q dbus ssh"; done
+SECONDS=0
+if [ -n "$package" ]; then
+  for machine in 1 2 3; do run_on $machine "apt-get install -q -y ./serfling_*.deb" >/dev/null; done
+else
+  follow 1 README.md Install
+  copy=$(block docs/install.md "Install from source")
+  for machine in 2 3; do
+    run_on 1 "${copy//10.99.7.2/10.99.7.$machine}" >"$work/output" 2>&1 || fail "$(cat "$work/output")"
+  done
+fi
+# The last command of the block waits for another machine.
+for machine in 1 2 3; do
+  run_on $machine "$(block README.md "Connect two machines")" >"$work/$machine.join" 2>&1 &
+  jobs[machine]=$!
+done
+for machine in 1 2 3; do wait "${jobs[machine]}" || fail "$(cat "$work/$machine.join")"; done
+wait_for_cluster
+for machine in 1 2 3; do [ "$(run_on $machine "serfling info" | awk '$1 == "encrypted" { print $3 }')" = true ]; done
+passed "three machines form an encrypted cluster, $SECONDS s after the installation began"
+
+follow 2 docs/operating.md Encryption
+if grep "Update encrypt_key on" "$work/output"; then fail "the key rotation requires manual changes"; fi
+stop
+start
+# The machines boot before their addresses are assigned.
+sleep 15
+connect
+wait_for_cluster
+passed "the cluster recovers after a key rotation and a power failure, although the network comes up late"
+
+follow 1 docs/operating.md "Run the agent" 2
+if [ -n "$package" ]; then
+  run_on 1 "apt-get install -q -y --reinstall ./serfling_*.deb" >/dev/null
+else
+  follow 1 README.md Install
+fi
+wait_for_cluster
+passed "a node rejoins after a restart and an upgrade"
+
+run_on 2 "serfling agent -check -bind=127.0.0.1" >"$work/output" 2>&1
+grep -q '^Checked as root' "$work/output" || fail "$(cat "$work/output")"
+# Simulate a file left by running the agent manually as root.
+run_on 2 "systemctl stop serfling; chown root: /var/lib/serfling/snapshot.keyring"
+if run_on 2 "serfling agent -check -config-dir=/etc/serfling" >"$work/output" 2>&1; then
+  fail "-check accepted a keyring file that the service cannot read"
+fi
+run_on 2 "$(grep -o 'sudo chown .*' "$work/output" || echo false); systemctl start serfling"
+wait_for_cluster
+passed "-check reports its user, and suggests a command that repairs the ownership of the keyring file"
+
+follow 1 docs/handlers.md "Handlers under systemd"
+run_on 2 "serfling tags -set role=web -set port=8080" >/dev/null
+expect run_on 1 "nginx -T | grep 'server 10.99.7.2:8080'"
+expect run_on 1 "journalctl -u nginx | grep Reloaded"
+passed "a handler under the service updates the upstream servers of nginx"
+
+# The machine itself stands in for a container that queries the agent.
+run_on 1 "ip link add docker0 type bridge; ip address add 172.17.0.1/16 dev docker0; ip link set docker0 up
+docker() { echo nameserver 172.17.0.1 >/etc/resolv.conf; getent hosts machine1.node.serf; }
+$(block docs/dns.md "Use with containers")" >"$work/output" 2>&1 || fail "$(cat "$work/output")"
+grep -q '^10\.99\.7\.1 ' "$work/output" || fail "$(cat "$work/output")"
+passed "the service serves DNS on port 53"
+
+# Simulate an existing Serf installation for the migration guide.
+run_on 1 "mkdir /etc/serf; cp /etc/serfling/cluster.json /etc/serf/; echo 'exit 1' >/usr/bin/serf; chmod +x /usr/bin/serf"
+follow 1 docs/upgrade.md "Before you start"
+follow 1 docs/upgrade.md "Migrate each node"
+run_on 1 "serf version" | grep -q '^Serf v'
+passed "serfling replaces the serf binary"
+
+if [ -n "$package" ]; then
+  run_on 3 "apt-get purge -q -y serfling" >/dev/null 2>&1
+else
+  run_on 3 "cd; sudo dist/install remove" >/dev/null
+fi
+expect run_on 1 "serfling members -status=left | grep machine3"
+left=$(run_on 3 "find / -xdev -path /root -prune -o -name '*serfling*' -print")
+[ -z "$left" ] || fail "uninstalling left these files behind: $left"
+run_on 1 "serfling force-leave -prune machine3" >/dev/null
+[ -z "$(run_on 1 "serfling members | grep machine3 || true")" ]
+passed "an uninstalled node leaves the cluster, and no files remain"
