@@ -1,4 +1,4 @@
-# For each tag such as v0.1.0: builds what people download, and publishes it with checksums and the notes of this version.
+# For each tag such as v0.1.0: builds the release artifacts, and publishes them with checksums and release notes.
 name: Release
 on:
   push:
@@ -15,10 +15,10 @@ jobs:
     timeout-minutes: 350
     defaults:
       run:
-        # A container's default is sh, for which a failed download before a pipe is none.
+        # The default shell in a container is sh without pipefail, which would hide a failed download.
         shell: bash
     steps:
-      - name: Install what dist/release needs
+      - name: Install build dependencies
         run: |
           apt-get update
           apt-get install -y --no-install-recommends binutils ca-certificates curl gcc git libc6-dev python3-pip

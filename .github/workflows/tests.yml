@@ -1,4 +1,3 @@
-# All tests, for each change.
 name: Tests
 on:
   push:
@@ -9,13 +8,20 @@ permissions:
   contents: read
 
 jobs:
-  tests:
+  test:
+    name: ${{ matrix.command }}
+    strategy:
+      fail-fast: false
+      matrix:
+        # Plain `cargo test` runs without Serf and the other tools, which catches tests that lack an `ignore` attribute.
+        command: [cargo test, tests/run, tests/task check]
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 45
     steps:
       - uses: actions/checkout@v4
       - name: Install Rust
         run: rustup toolchain install stable --profile minimal --component clippy,rustfmt && rustup default stable
-      - name: Allow the network namespaces in which the tests run
+      - name: Allow unprivileged user namespaces
+        if: matrix.command == 'tests/run'
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
-      - run: tests/run
+      - run: ${{ matrix.command }}

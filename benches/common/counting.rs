@@ -25,7 +25,7 @@ pub(crate) fn count(arguments: &[&str]) -> (Vec<u64>, String) {
         .args(arguments)
         .env("GLIBC_TUNABLES", COPIES_BY_VECTORS)
         .output()
-        .expect("valgrind can't be run: tests/run installs it");
+        .expect("valgrind is missing; `tests/task instructions` downloads it");
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{arguments:?}: {said}");
     let texts = (1..).map(|number| std::fs::read_to_string(out.with_extension(number.to_string())));

@@ -211,7 +211,7 @@ fn check(namespace: &Namespace, flags: &[String]) {
 /// Extracts the option names from the struct tags in Serf's binary. No other list of them exists.
 fn serf_config_options() -> BTreeSet<String> {
     let path = Path::new(Kind::Reference.program());
-    // For a tool that it has unpacked, `tests/scripts/tools` installs a wrapper script instead of the binary.
+    // For a tool that it has unpacked, `tests/task tools` installs a wrapper script instead of the binary.
     let unpacked = path.with_file_name("../root/usr/bin/serf");
     let path = if unpacked.exists() { &*unpacked } else { path };
     let program = std::fs::read(path).unwrap();

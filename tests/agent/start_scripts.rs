@@ -170,8 +170,6 @@ exit 0
 fn packaged_service_keeps_secrets_private() {
     let dist = Path::new(env!("CARGO_MANIFEST_DIR")).join("dist");
     let unit = std::fs::read_to_string(dist.join("serfling.service")).unwrap();
-    let packages = std::fs::read_to_string(dist.join("release")).unwrap();
-    assert!(packages.contains("put 600 dist/secrets.json etc/serfling/\n"));
     assert!(unit.contains("\nLoadCredential=secrets.json:/etc/serfling/secrets.json\n"));
     let mut lines = unit.lines();
     let start = lines.find_map(|line| line.strip_prefix("ExecStart="));

@@ -129,7 +129,7 @@ fn large_events_and_long_joins_stay_within_the_budget() {
 }
 
 #[test]
-#[ignore = "takes minutes"]
+#[ignore = "manual: run with `tests/task attacks`"]
 fn no_attack_exceeds_a_budget_of_8_mib() {
     let mut exceeded = Vec::new();
     for (encrypted, cases) in [

@@ -9,8 +9,8 @@
 //! process, so a busy machine has little effect. A latency violation counts only if it occurs in every attempt. The limit is 16
 //! times higher for a debug build.
 //!
-//! The default test run includes a few cases of each kind. `tests/scripts/bystander` runs all cases against a release build and
-//! prints the tables, and `tests/scripts/bystander reference` does the same against Serf. Both take minutes.
+//! `tests/run` includes a few cases of each kind. `tests/task attacks` runs all cases against a release build and
+//! prints the tables, and `tests/task attacks --serf` does the same against Serf. Both take minutes.
 
 #![allow(
     clippy::expect_used,
@@ -138,55 +138,55 @@ fn sample_attacks_do_not_stall_agent() {
 }
 
 #[test]
-#[ignore = "takes minutes together with the others: see CONTRIBUTING.md"]
+#[ignore = "manual: run with `tests/task attacks`"]
 fn rpc_attacks_do_not_stall_agent() {
     run_attack_cases("clients", ENCRYPTED, rpc::CASES);
 }
 
 #[test]
-#[ignore = "takes minutes together with the others: see CONTRIBUTING.md"]
+#[ignore = "manual: run with `tests/task attacks`"]
 fn http_attacks_do_not_stall_agent() {
     run_attack_cases("clients of HTTP", OPEN, http::CASES);
 }
 
 #[test]
-#[ignore = "takes minutes together with the others: see CONTRIBUTING.md"]
+#[ignore = "manual: run with `tests/task attacks`"]
 fn simultaneous_expensive_requests_do_not_stall_agent() {
     run_attack_cases("a hundred clients at once", OPEN, together::CASES);
 }
 
 #[test]
-#[ignore = "takes minutes together with the others: see CONTRIBUTING.md"]
+#[ignore = "manual: run with `tests/task attacks`"]
 fn dns_attacks_do_not_stall_agent() {
     run_attack_cases("clients of DNS", OPEN, dns::CASES);
 }
 
 #[test]
-#[ignore = "takes minutes together with the others: see CONTRIBUTING.md"]
+#[ignore = "manual: run with `tests/task attacks`"]
 fn unencrypted_gossip_attacks_do_not_stall_agent() {
     run_attack_cases("strangers at an open gossip port", OPEN, open::CASES);
 }
 
 #[test]
-#[ignore = "takes minutes: floods the cluster's broadcast queues"]
+#[ignore = "manual: run with `tests/task attacks`"]
 fn gossip_floods_do_not_stall_agent() {
     run_attack_cases("floods at an open gossip port", OPEN, open::FLOODS);
 }
 
 #[test]
-#[ignore = "takes minutes together with the others: see CONTRIBUTING.md"]
+#[ignore = "manual: run with `tests/task attacks`"]
 fn encrypted_gossip_attacks_do_not_stall_agent() {
     run_attack_cases("at an encrypted gossip port", ENCRYPTED, sealed::CASES);
 }
 
 #[test]
-#[ignore = "takes minutes together with the others: see CONTRIBUTING.md"]
+#[ignore = "manual: run with `tests/task attacks`"]
 fn malicious_members_do_not_stall_agent() {
     run_attack_cases("members that lie", ENCRYPTED, members::CASES);
 }
 
 #[test]
-#[ignore = "takes minutes together with the others: see CONTRIBUTING.md"]
+#[ignore = "manual: run with `tests/task attacks`"]
 fn latency_is_bounded_with_16000_members() {
     let wanted = |load: &&Load| std::env::var(ONLY).map_or(true, |only| load.name.contains(&only));
     let mut loads = LOADS.iter().filter(wanted).peekable();
@@ -223,7 +223,7 @@ fn latency_is_bounded_with_16000_members() {
 
 /// Each attack is repeated, because the worst of several latencies is more informative than a single sample.
 #[test]
-#[ignore = "takes minutes together with the others: see CONTRIBUTING.md"]
+#[ignore = "manual: run with `tests/task attacks`"]
 fn single_message_cannot_stall_agent_with_16000_members() {
     let wanted = |name: &str| std::env::var(ONLY).map_or(true, |only| name.contains(&only));
     let mut shots = SHOTS.iter().filter(|(name, _)| wanted(name)).peekable();
@@ -251,25 +251,25 @@ fn compare(title: &str, setting: Setting<'_>, cases: &[Case]) {
 }
 
 #[test]
-#[ignore = "takes minutes and is only for comparison"]
+#[ignore = "manual: run with `tests/task attacks --serf`"]
 fn reference_with_clients() {
     compare("clients", ENCRYPTED, rpc::CASES);
 }
 
 #[test]
-#[ignore = "takes minutes and is only for comparison"]
+#[ignore = "manual: run with `tests/task attacks --serf`"]
 fn reference_with_strangers() {
     compare("strangers", OPEN, open::CASES);
 }
 
 #[test]
-#[ignore = "takes minutes and is only for comparison"]
+#[ignore = "manual: run with `tests/task attacks --serf`"]
 fn reference_with_floods() {
     compare("floods", OPEN, open::FLOODS);
 }
 
 #[test]
-#[ignore = "takes minutes and is only for comparison"]
+#[ignore = "manual: run with `tests/task attacks --serf`"]
 fn reference_with_members() {
     compare("sealed", ENCRYPTED, sealed::CASES);
     compare("members", ENCRYPTED, members::CASES);

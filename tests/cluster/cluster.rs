@@ -154,6 +154,22 @@ pub(crate) fn wait_until(
     }
 }
 
+/// Waits until the other nodes have joined the first node, and their join intents have reached it.
+///
+/// Call this before a force-leave or prune. A join intent that is still in flight is concurrent with the leave intent, and can
+/// undo it.
+pub(crate) fn wait_for_join_intents(nodes: &mut [Node]) {
+    wait_until("the join intents have spread", nodes, |nodes| {
+        let (first, joiners) = nodes.split_first_mut().expect("a node");
+        let has_spread = |node: &mut Node| {
+            node.agent.log().contains("Join completed")
+                && node.stat("serf", "intent_queue") == 0
+                && node.stat("serf", "member_time") <= first.stat("serf", "member_time")
+        };
+        joiners.iter_mut().all(has_spread) && first.stat("serf", "intent_queue") == 0
+    });
+}
+
 /// Waits until every node reports this status for a member.
 pub(crate) fn wait_for_status(nodes: &mut [Node], name: &str, status: Option<MemberStatus>) {
     wait_until(&format!("{name} is {status:?}"), nodes, |nodes| {

@@ -39,7 +39,12 @@ fn user_events(
     expected: usize,
 ) -> BTreeMap<(String, Vec<u8>), usize> {
     let mut heard = BTreeMap::new();
-    let deadline = Instant::now() + PATIENCE;
+    // Gossip may miss a Serf agent, which then has to wait for a push/pull.
+    let timeout = match node.agent.kind {
+        Reference => 5 * PATIENCE,
+        Serfling => PATIENCE,
+    };
+    let deadline = Instant::now() + timeout;
     while heard.len() < expected && Instant::now() < deadline {
         let record = node.client.next(stream, Some(Duration::from_secs(1)));
         if let Some(StreamEvent::User(event)) = record.unwrap() {
@@ -295,10 +300,13 @@ fn events_before_join_are_delivered_only_with_replay() {
             old.client.user_event("before", &[number], false).unwrap();
         }
         let replaying = Node::joining(second, "replaying", &old, &["-replay"]);
-        wait_until("old events are heard", &mut [replaying], |nodes| {
-            nodes[0].agent.log().matches("user-event: before").count() == 5
+        let mut nodes = vec![old, replaying];
+        // A broadcast that is still queued could reach the next node before the response to its join does.
+        wait_until("old events are heard", &mut nodes, |nodes| {
+            nodes[1].agent.log().matches("user-event: before").count() == 5
+                && nodes[0].stat("serf", "event_queue") == 0
         });
-        let mut nodes = vec![old];
+        drop(nodes.pop());
         let fresh = Node::joining(second, "fresh", &nodes[0], &[]);
         nodes.push(fresh);
         // Events sent during the join may be treated as predating it.

@@ -67,8 +67,10 @@ fn five_nodes_agree_on_tags_failures_and_leaves() {
         let mut nodes = nodes.iter_mut();
         nodes.all(|node| !node.members().contains_key("n3"))
     });
-    nodes[1].client.force_leave("n4", true).unwrap();
-    wait_for_status(&mut nodes, "n4", None);
+    wait_until("n4 is pruned", &mut nodes, |nodes| {
+        nodes[1].client.force_leave("n4", true).unwrap();
+        nodes.iter_mut().all(|node| node.status_of("n4").is_none())
+    });
     let mut leaver = nodes.remove(1);
     leaver.client.leave().unwrap();
     wait_for_status(&mut nodes, "n1", Some(MemberStatus::Left));

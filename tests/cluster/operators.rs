@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 use serfling::model::MemberStatus;
 
-use crate::cluster::{Node, PATIENT, wait_for_agreement, wait_for_status, wait_until};
+use crate::cluster::{
+    Node, PATIENT, wait_for_agreement, wait_for_join_intents, wait_for_status, wait_until,
+};
 use crate::common::agent::Kind;
 use crate::common::cli::{outcome, run};
 
@@ -97,6 +99,7 @@ fn force_leave_succeeds_without_waiting_for_the_failure_detector() {
     let crashed = Node::joining(Serfling, "crashed", &a, &flags);
     let mut nodes = vec![a, b, crashed];
     wait_for_agreement(&mut nodes, 3);
+    wait_for_join_intents(&mut nodes);
     drop(nodes.pop());
     for name in ["b", "crashed"] {
         let output = run(Serfling, nodes[0].agent.rpc_port, &["force-leave", name]);
@@ -117,14 +120,7 @@ fn member_pruned_while_running_is_never_reported_failed() {
         let witness = Node::joining(Serfling, "witness", &a, &[]);
         let mut nodes = vec![a, b, removed, witness];
         wait_for_agreement(&mut nodes, 4);
-        // A join intent that is still in flight would be concurrent with the prune, and win.
-        wait_until("the join intents have spread", &mut nodes, |nodes| {
-            let has_joined = |node: &Node| node.agent.log().contains("Join completed");
-            let is_quiet = |node: &mut Node| node.stat("serf", "intent_queue") == 0;
-            nodes[1..].iter().all(has_joined)
-                && nodes.iter_mut().all(is_quiet)
-                && nodes[0].stat("serf", "member_time") >= nodes[2].stat("serf", "member_time")
-        });
+        wait_for_join_intents(&mut nodes);
         let output = run(
             Serfling,
             nodes[0].agent.rpc_port,

@@ -265,13 +265,13 @@ fn rolling_replacement_and_rollback_under_load() {
 
 /// A baseline in which Serf agents are replaced by Serf agents.
 #[test]
-#[ignore = "takes minutes and tests only Serf"]
+#[ignore = "manual: takes minutes and tests only Serf"]
 fn twelve_nodes_of_serf_are_replaced_by_serf() {
     replace_all(12, &[(Kind::Reference, Kind::Reference)]);
 }
 
 #[test]
-#[ignore = "takes minutes"]
+#[ignore = "manual: takes minutes"]
 fn twelve_nodes_are_replaced_three_times_under_load() {
     for _ in 0..3 {
         replace_all(12, &[(Kind::Reference, Kind::Serfling)]);

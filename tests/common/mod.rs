@@ -31,10 +31,14 @@ pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Waits until `condition` holds.
 pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let start = Instant::now();
     while !condition() {
-        assert!(Instant::now() < deadline, "gave up waiting: {what}");
-        std::thread::sleep(Duration::from_millis(5));
+        let elapsed = start.elapsed();
+        assert!(elapsed < PATIENCE, "timed out waiting: {what}");
+        // Back off, because polling would otherwise take CPU time from the agents of concurrent tests.
+        std::thread::sleep(
+            (elapsed / 20).clamp(Duration::from_millis(5), Duration::from_millis(50)),
+        );
     }
 }
 

@@ -171,6 +171,7 @@ impl Host {
         let agent = AgentInside::start_by(&self.inside, &by, kind, &flags);
         Node {
             name: name.to_owned(),
+            kind,
             host: self,
             agent,
         }
@@ -180,6 +181,7 @@ impl Host {
 /// A running agent. Killed when dropped.
 pub(crate) struct Node<'a> {
     pub(crate) name: String,
+    kind: Kind,
     host: &'a Host,
     pub(crate) agent: AgentInside,
 }
@@ -256,9 +258,16 @@ fn names(nodes: &[&Node<'_>]) -> BTreeSet<String> {
 }
 
 /// Waits until exactly these nodes form a cluster, according to their logs and then their member lists.
+///
+/// The time limit applies only to serfling agents. A Serf agent that misses a broadcast has to wait for a push/pull.
 pub(crate) fn together(within: Duration, nodes: &[&Node<'_>]) {
     let all = names(nodes);
-    until(&format!("{all:?} are together"), within, nodes, || {
+    let description = format!("{all:?} are together");
+    until(&description, within, nodes, || {
+        let mut serfling_nodes = nodes.iter().filter(|node| node.kind == Kind::Serfling);
+        serfling_nodes.all(|node| node.alive() == all)
+    });
+    until(&description, 2 * PATIENCE, nodes, || {
         nodes.iter().all(|node| node.alive() == all)
     });
     until("all say so when they are asked", PATIENCE, nodes, || {

@@ -61,7 +61,6 @@ fn configuration_page_is_current() {
     assert_current("configuration.md", &page());
 }
 
-/// The whole page.
 fn page() -> String {
     let mut text = INTRODUCTION.to_owned();
     for group in KEY_GROUPS {

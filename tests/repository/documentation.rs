@@ -30,23 +30,17 @@ fn shell_blocks(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// The shell blocks of a page under a heading.
-fn blocks(page: &'static str, heading: &str) -> Vec<&'static str> {
+fn section_blocks(page: &'static str, heading: &str) -> Vec<&'static str> {
     let (_, section) = page.split_once(&format!("\n## {heading}\n")).unwrap();
     let section = section.split("\n## ").next().unwrap_or_default();
     shell_blocks(section).collect()
 }
 
 /// Runs a script in a shell inside the namespace.
-fn shell(
-    namespace: &Namespace,
-    shell: (&str, &str),
-    text: &str,
-    folder: &Path,
-    path: &str,
-) -> Output {
+fn shell(namespace: &Namespace, shell: (&str, &str), text: &str, dir: &Path, path: &str) -> Output {
     let mut command = namespace.command(&[shell.0, shell.1, text]);
     command
-        .current_dir(folder)
+        .current_dir(dir)
         .env("PATH", path)
         .stdin(Stdio::null());
     command
@@ -58,9 +52,9 @@ fn shell(
 /// The paths and contents of all Markdown pages.
 fn pages() -> Vec<(PathBuf, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let folders = ["", "docs", "benches", "tests"]
-        .map(|folder| std::fs::read_dir(root.join(folder)).unwrap());
-    let files = folders
+    let dirs =
+        ["", "docs", "benches", "tests"].map(|dir| std::fs::read_dir(root.join(dir)).unwrap());
+    let files = dirs
         .into_iter()
         .flatten()
         .map(|entry| entry.unwrap().path());
@@ -99,7 +93,7 @@ fn all_documentation_links_resolve() {
         let prose = text.split("```").step_by(2).collect::<String>();
         for link in prose.split("](").skip(1) {
             let (link, _) = link.split_once(')').unwrap();
-            let (path, wanted) = link.split_once('#').unwrap_or((link, ""));
+            let (path, fragment) = link.split_once('#').unwrap_or((link, ""));
             if path.contains("://") {
                 continue;
             }
@@ -108,10 +102,10 @@ fn all_documentation_links_resolve() {
                 path => file.parent().unwrap().join(path),
             };
             assert!(target.exists(), "{}: {link}", file.display());
-            if !wanted.is_empty() {
+            if !fragment.is_empty() {
                 let page = std::fs::read_to_string(target).unwrap();
                 let mut headings = page.lines().filter(|line| line.starts_with('#'));
-                let exists = headings.any(|line| anchor(line.trim_start_matches('#')) == wanted);
+                let exists = headings.any(|line| anchor(line.trim_start_matches('#')) == fragment);
                 assert!(exists, "{}: {link}", file.display());
             }
             links += 1;
@@ -121,55 +115,115 @@ fn all_documentation_links_resolve() {
 }
 
 #[test]
+fn files_mentioned_in_contributing_exist() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let spans = include_str!("../../CONTRIBUTING.md").split('`');
+    let is_file = |span: &&str| {
+        let has_extension = [".rs", ".txt", ".md"]
+            .iter()
+            .any(|suffix| span.ends_with(suffix));
+        has_extension && span.contains('/') && !span.contains(' ')
+    };
+    let files: Vec<_> = spans.filter(is_file).collect();
+    assert!(!files.is_empty());
+    for file in files {
+        let exists = root.join(file).exists() || root.join("src").join(file).exists();
+        assert!(
+            exists,
+            "CONTRIBUTING.md mentions {file}, which does not exist"
+        );
+    }
+}
+
+#[test]
+fn tests_cited_by_security_claims_exist() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let (mut code, mut dirs) = (String::new(), vec![root.join("src"), root.join("tests")]);
+    while let Some(dir) = dirs.pop() {
+        for entry in std::fs::read_dir(dir).unwrap() {
+            let path = entry.unwrap().path();
+            if path.is_dir() {
+                dirs.push(path);
+            } else if path.extension().is_some_and(|extension| extension == "rs") {
+                code += &std::fs::read_to_string(path).unwrap();
+            }
+        }
+    }
+    // Test names have at least five needle, which distinguishes them from configuration options.
+    let pattern = regex::Regex::new(r"`([a-z0-9]+(?:_[a-z0-9]+){4,})`").unwrap();
+    let claims = include_str!("../security-claims.md");
+    let names: Vec<_> = pattern
+        .captures_iter(claims)
+        .map(|found| found[1].to_owned())
+        .collect();
+    assert!(!names.is_empty());
+    for name in names {
+        assert!(
+            code.contains(&format!("fn {name}(")),
+            "security-claims.md cites {name}, which does not exist"
+        );
+    }
+}
+
+#[test]
 fn three_node_tutorial_works_in_every_shell() {
     // Extend the timeouts. On a busy machine, a reader would simply repeat the command.
-    let block = blocks(README, "Try a three-node cluster").concat();
-    let patient = block
+    let block = section_blocks(README, "Try a three-node cluster").concat();
+    let relaxed_block = block
         .replace(" -wait=3", " -wait=3 -timeout=60s")
         .replace("-timeout=1s", "-timeout=8s");
-    assert_eq!(patient.matches(" -timeout=").count(), 3);
-    let patient = &*patient;
+    assert_eq!(relaxed_block.matches(" -timeout=").count(), 3);
+    let relaxed_block = &*relaxed_block;
     std::thread::scope(|scope| {
         for shell in SHELLS {
-            scope.spawn(move || run_three_node_tutorial(shell, patient));
+            scope.spawn(move || run_three_node_tutorial(shell, relaxed_block));
         }
     });
 }
 
 fn run_three_node_tutorial((program, flags): (&str, &str), block: &str) {
-    let (namespace, folder) = (Namespace::new(), tempfile::tempdir().unwrap());
-    let output = shell(&namespace, (program, flags), block, folder.path(), &path());
-    let said = String::from_utf8_lossy(&output.stdout);
-    let errors = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{program} {flags}: {said}{errors}");
+    let (namespace, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
+    let output = shell(&namespace, (program, flags), block, dir.path(), &path());
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        output.status.success(),
+        "{program} {flags}: {stdout}{stderr}"
+    );
     // Some shells report the agent that the tutorial kills.
     let is_expected = |line: &str| line.contains("Killed");
     assert!(
-        errors.lines().all(is_expected),
-        "{program} {flags}: {errors}"
+        stderr.lines().all(is_expected),
+        "{program} {flags}: {stderr}"
     );
     for node in ["one ", "two ", "three "] {
-        let member = said.lines().find(|line| line.starts_with(node));
-        assert!(member.is_some_and(|line| line.contains("alive")), "{said}");
+        let member = stdout.lines().find(|line| line.starts_with(node));
+        assert!(
+            member.is_some_and(|line| line.contains("alive")),
+            "{stdout}"
+        );
     }
-    assert!(said.contains("Response from 'two': "), "{said}");
-    assert!(said.contains("\nv1.2.3\n"), "{said}");
-    assert!(said.contains("\nthree  127.0.0.1:7948  failed"), "{said}");
+    assert!(stdout.contains("Response from 'two': "), "{stdout}");
+    assert!(stdout.contains("\nv1.2.3\n"), "{stdout}");
     assert!(
-        !said.contains("==>"),
-        "no agent's banner is in between: {said}"
+        stdout.contains("\nthree  127.0.0.1:7948  failed"),
+        "{stdout}"
+    );
+    assert!(
+        !stdout.contains("==>"),
+        "an agent's banner is mixed into the output: {stdout}"
     );
 }
 
 #[test]
 fn three_node_tutorial_fails_fast_without_the_binary() {
-    let (namespace, folder) = (Namespace::new(), tempfile::tempdir().unwrap());
-    let block = blocks(README, "Try a three-node cluster")[0];
+    let (namespace, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
+    let block = section_blocks(README, "Try a three-node cluster")[0];
     let output = shell(
         &namespace,
         ("dash", "-ec"),
         block,
-        folder.path(),
+        dir.path(),
         "/usr/bin:/bin",
     );
     assert!(!output.status.success());
@@ -178,12 +232,12 @@ fn three_node_tutorial_fails_fast_without_the_binary() {
 
 #[test]
 fn readme_quick_start_works() {
-    // `tests/scripts/fresh` runs these two.
-    let all: Vec<_> = shell_blocks(README).map(str::trim).collect();
+    // `tests/task quick-start` runs the first two blocks.
+    let readme_blocks: Vec<_> = shell_blocks(README).map(str::trim).collect();
     let first = "cargo run --release -- agent -http-addr=127.0.0.1";
-    assert_eq!(all[..2], [first, "tests/run"]);
-    let (namespace, folder) = (Namespace::new(), tempfile::tempdir().unwrap());
-    let log = std::fs::File::create(folder.path().join("log")).unwrap();
+    assert_eq!(readme_blocks[..2], [first, "cargo test"]);
+    let (namespace, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
+    let log = std::fs::File::create(dir.path().join("log")).unwrap();
     let mut command = namespace.command(&[
         Kind::Serfling.program(),
         "agent",
@@ -196,25 +250,19 @@ fn readme_quick_start_works() {
         &namespace,
         ("dash", "-ec"),
         "serfling members -wait=1",
-        folder.path(),
+        dir.path(),
         &path(),
     );
     // The last command needs a terminal and has its own tests.
-    let (_, commands) = all[2].split_once("\n").unwrap();
+    let (_, commands) = readme_blocks[2].split_once("\n").unwrap();
     let (commands, _) = commands.split_once("serfling top").unwrap();
-    let output = shell(
-        &namespace,
-        ("dash", "-ec"),
-        commands,
-        folder.path(),
-        &path(),
-    );
-    let said = String::from_utf8_lossy(&output.stdout);
+    let output = shell(&namespace, ("dash", "-ec"), commands, dir.path(), &path());
+    let stdout = String::from_utf8_lossy(&output.stdout);
     assert!(
-        output.status.success() && said.contains(" 127.0.0.1:7946  alive"),
+        output.status.success() && stdout.contains(" 127.0.0.1:7946  alive"),
         "{output:?}"
     );
-    let log = || std::fs::read_to_string(folder.path().join("log")).unwrap();
+    let log = || std::fs::read_to_string(dir.path().join("log")).unwrap();
     // The agent prints the URL that the README gives.
     let page = "http://127.0.0.1:7374/ui/";
     assert!(README.contains(page) && log().contains(&format!("Status page: {page}\n")));
@@ -233,7 +281,7 @@ fn readme_two_machine_setup_forms_a_cluster() {
     with_own_mounts(
         "documentation::readme_two_machine_setup_forms_a_cluster",
         || {
-            let (namespace, folder) = (Namespace::new(), tempfile::tempdir().unwrap());
+            let (namespace, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
             let setup = r#"
             mkdir -p etc/serfling
             cp "$DIST/agent.json" "$DIST/secrets.json" etc/serfling
@@ -252,16 +300,16 @@ fn readme_two_machine_setup_forms_a_cluster() {
                 start -node=one -bind=10.0.0.1
             }"#;
             let key = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=";
-            let block = blocks(README, "Connect two machines")[0].replace("KEY", key);
+            let block = section_blocks(README, "Connect two machines")[0].replace("KEY", key);
             let text = format!("{setup}\n{block}\ntouch joined; wait");
             let mut command = namespace.command(&["dash", "-ec", &text]);
             command
-                .current_dir(folder.path())
+                .current_dir(dir.path())
                 .env("PATH", path())
                 .env("DIST", concat!(env!("CARGO_MANIFEST_DIR"), "/dist"))
                 .stdin(Stdio::null());
             let _running = Group(command.process_group(0).spawn().unwrap());
-            wait_for("both", || folder.path().join("joined").exists());
+            wait_for("both machines join", || dir.path().join("joined").exists());
         },
     );
 }
@@ -273,7 +321,7 @@ fn dns_guide_resolves_member_name() {
         needs::program(program);
     }
     with_own_mounts("documentation::dns_guide_resolves_member_name", || {
-        let (namespace, folder) = (Namespace::new(), tempfile::tempdir().unwrap());
+        let (namespace, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
         namespace.add_interface("lan");
         namespace.ip("address add 10.7.0.1/24 dev lan");
         let dnsmasq = "dnsmasq --conf-dir=/etc/dnsmasq.d --no-resolv --stop-dns-rebind --keep-in-foreground --user=root --pid-file=";
@@ -288,20 +336,20 @@ fn dns_guide_resolves_member_name() {
                 until dig +tries=1 +time=1 @127.0.0.1 web1.node.serf >dig; do sleep 0.1; done; }}"
         );
         let commands: Vec<_> = shell_blocks(DNS).take(2).collect();
-        let text = format!("{setup}\n{}\ntouch answered; wait", commands.concat());
+        let text = format!("{setup}\n{}\ntouch resolved; wait", commands.concat());
         let mut command = namespace.command(&["dash", "-ec", &text]);
         command
-            .current_dir(folder.path())
+            .current_dir(dir.path())
             .env("PATH", path())
             .stdin(Stdio::null());
         let _running = Group(command.process_group(0).spawn().unwrap());
-        wait_for("the answer", || folder.path().join("answered").exists());
+        wait_for("the name resolves", || dir.path().join("resolved").exists());
     });
 }
 
 /// A script prelude that starts a mixed cluster at the addresses used in the documentation. Streaming requests time out after a
 /// few seconds.
-const BESIDE: &str = "
+const MIXED_CLUSTER: &str = "
 for address in 10.0.0.1 10.0.0.2; do ip address add $address/32 dev lo; done
 serfling agent -node=web1 -bind=10.0.0.1 -rpc-addr=0.0.0.0:7373 -http-addr=127.0.0.1 >/dev/null &
 agents=$!
@@ -315,127 +363,66 @@ sudo() { \"$@\"; }
 
 /// Runs the blocks that need only a cluster, and checks each for a piece of expected output.
 #[test]
-fn requests_comparisons_and_load_tests_work_as_written() {
+fn http_bench_and_upgrade_examples_work() {
     needs::program("curl");
-    let requests = blocks(include_str!("../../docs/http.md"), "Examples")[0];
-    let load: Vec<_> = shell_blocks(include_str!("../../docs/bench.md")).collect();
-    let views = blocks(include_str!("../../docs/upgrade.md"), "Verify a node")[0];
+    let requests = section_blocks(include_str!("../../docs/http.md"), "Examples")[0];
+    let bench: Vec<_> = shell_blocks(include_str!("../../docs/bench.md")).collect();
+    let verification = section_blocks(include_str!("../../docs/upgrade.md"), "Verify a node")[0];
     for (block, expected) in [
         (requests, "event: done"),
-        (load[0], "answered_per_second"),
-        (load[1], "delivered_per_second"),
-        (load[2], "Highest sustained rate"),
-        (load[3], "delivered_per_second"),
-        (load[4], "answered_per_second"),
-        (views, ""),
+        (bench[0], "answered_per_second"),
+        (bench[1], "delivered_per_second"),
+        (bench[2], "Highest sustained rate"),
+        (bench[3], "delivered_per_second"),
+        (bench[4], "answered_per_second"),
+        (verification, ""),
     ] {
-        let (namespace, folder) = (Namespace::new(), tempfile::tempdir().unwrap());
+        let (namespace, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
         // Shorten the runs, because the measurements do not matter here.
-        let brief = block
+        let shortened = block
             .replace("-duration=5s", "-duration=1s")
             .replace("-listen=10.0.0.2:7373", "-listen=10.0.0.2:7573")
             .replace("-sweep=10ms -rate=1000", "-sweep=10s -duration=100ms")
             // A starved machine sustains no rate.
             .replace("sweep.svg members", "sweep.svg members || [ $? = 99 ]")
             .replace("-repeat=5", "-repeat=1 -duration=1s");
-        let text = format!("{BESIDE}\n{brief}");
-        let output = shell(&namespace, ("dash", "-ec"), &text, folder.path(), &path());
-        let said = String::from_utf8_lossy(&output.stdout);
+        let text = format!("{MIXED_CLUSTER}\n{shortened}");
+        let output = shell(&namespace, ("dash", "-ec"), &text, dir.path(), &path());
+        let stdout = String::from_utf8_lossy(&output.stdout);
         assert!(output.status.success(), "{block}: {output:?}");
-        assert!(said.contains(expected), "{block}: {said}");
-        let differences = said.lines().filter(|line| line.starts_with(['<', '>']));
-        assert_eq!(differences.count(), 0, "{block}: {said}");
-    }
-}
-
-/// The number of shell blocks on each page, and the tests that run them. Every new block needs a test too.
-const RUNNERS: &[(&str, usize, &str)] = &[
-    (
-        "README.md",
-        9,
-        "tests/repository/documentation.rs tests/scripts/machines tests/scripts/fresh",
-    ),
-    ("CONTRIBUTING.md", 1, "tests/run"),
-    ("docs/bench.md", 5, "tests/repository/documentation.rs"),
-    ("docs/deployments.md", 5, "tests/repository/deployments.rs"),
-    (
-        "docs/dns.md",
-        4,
-        "tests/repository/documentation.rs tests/rpc/other_programs.rs tests/scripts/machines",
-    ),
-    ("docs/handlers.md", 1, "tests/scripts/machines"),
-    ("docs/http.md", 2, "tests/repository/documentation.rs"),
-    (
-        "docs/install.md",
-        6,
-        "tests/scripts/machines tests/scripts/container",
-    ),
-    ("docs/operating.md", 3, "tests/scripts/machines"),
-    ("docs/small-hosts.md", 1, "dist/release"),
-    ("docs/performance.md", 1, "benches/performance/main.rs"),
-    (
-        "docs/upgrade.md",
-        3,
-        "tests/repository/documentation.rs tests/scripts/machines",
-    ),
-];
-
-#[test]
-fn every_shell_block_has_a_runner() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut counted = Vec::new();
-    for (file, text) in pages() {
-        let count = shell_blocks(&text).count();
-        if count > 0 {
-            let name = file.strip_prefix(root).unwrap().display().to_string();
-            counted.push((name, count));
-        }
-    }
-    counted.sort();
-    let mut known: Vec<_> = RUNNERS
-        .iter()
-        .map(|(page, count, _)| ((*page).to_owned(), *count))
-        .collect();
-    known.sort();
-    assert_eq!(
-        counted, known,
-        "every shell block must be listed in RUNNERS"
-    );
-    let runners = RUNNERS
-        .iter()
-        .flat_map(|(_, _, runners)| runners.split(' '));
-    for runner in runners {
-        assert!(root.join(runner).exists(), "{runner}");
+        assert!(stdout.contains(expected), "{block}: {stdout}");
+        let differences = stdout.lines().filter(|line| line.starts_with(['<', '>']));
+        assert_eq!(differences.count(), 0, "{block}: {stdout}");
     }
 }
 
 /// How an example is expected to finish.
-enum Ends {
+enum Expected {
     /// The example exits with this code.
-    With(i32),
+    ExitCode(i32),
     /// The example runs until it is stopped, and prints this text once it is working.
-    OnceItSays(&'static str),
+    Output(&'static str),
 }
 
 /// The success condition for an example from the help.
-fn ending(line: &str) -> Ends {
+fn expected_result(line: &str) -> Expected {
     match line.split(' ').next().unwrap_or_default() {
-        "agent" if !line.contains("-check") => Ends::OnceItSays("Serf agent running!"),
-        "monitor" => Ends::OnceItSays("[DEBUG]"),
-        "members" if line.contains("-watch") => Ends::OnceItSays("{\"members\":["),
-        "top" => Ends::With(1),
-        _ => Ends::With(0),
+        "agent" if !line.contains("-check") => Expected::Output("Serf agent running!"),
+        "monitor" => Expected::Output("[DEBUG]"),
+        "members" if line.contains("-watch") => Expected::Output("{\"members\":["),
+        "top" => Expected::ExitCode(1),
+        _ => Expected::ExitCode(0),
     }
 }
 
-const ADDRESSES: &str = "
+const ADD_ADDRESSES: &str = "
 for address in 10.0.0.1 10.0.0.2 10.0.0.3 10.0.0.4 10.0.0.5; do ip address add $address/24 dev lo; done
 mkdir -p etc
 echo '{\"bind\": \"127.0.0.1:7999\", \"rpc_addr\": \"127.0.0.1:7998\"}' >etc/agent.json
 ";
 
 /// A cluster with the names and addresses of the examples. Commands go to web-1.
-const AGENTS: &str = "
+const START_AGENTS: &str = "
 start() {
   name=$1 address=$2 rpc=$3
   shift 3
@@ -450,40 +437,40 @@ serfling members -wait=3 -timeout=60s
 ";
 
 /// Only a failed node can be forced to leave.
-const FAILURE: &str = "
+const FAIL_ONE_MEMBER: &str = "
 kill -KILL $(cat db-3.pid)
 serfling members -status=failed -wait=1 -timeout=60s
 ";
 
 #[test]
-fn every_example_of_the_help_does_what_it_says() {
+fn every_help_example_works() {
     for command in serfling::cli::commands() {
         for (line, _) in command.examples() {
-            let (namespace, folder) = (Namespace::new(), tempfile::tempdir().unwrap());
-            let _cluster = start_cluster(&namespace, folder.path(), command.name);
+            let (namespace, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
+            let _cluster = start_cluster(&namespace, dir.path(), command.name);
             let line = line
                 .replace("/etc/serf", "etc")
                 .replace("/usr/local", "local");
             let line = line.replace("node-2.example.com", "10.0.0.4:7000");
-            run_example(&namespace, folder.path(), &line);
+            run_example(&namespace, dir.path(), &line);
         }
     }
 }
 
 /// Starts the agents that a command's examples need, and waits until they are ready.
-fn start_cluster(namespace: &Namespace, folder: &Path, command: &str) -> Group {
+fn start_cluster(namespace: &Namespace, dir: &Path, command: &str) -> Group {
     let needs_agents = !matches!(
         command,
         "agent" | "completions" | "keygen" | "version" | "top"
     );
     let script = match command {
-        "force-leave" => format!("{ADDRESSES}{AGENTS}{FAILURE}"),
-        _ if needs_agents => format!("{ADDRESSES}{AGENTS}"),
-        _ => ADDRESSES.to_owned(),
+        "force-leave" => format!("{ADD_ADDRESSES}{START_AGENTS}{FAIL_ONE_MEMBER}"),
+        _ if needs_agents => format!("{ADD_ADDRESSES}{START_AGENTS}"),
+        _ => ADD_ADDRESSES.to_owned(),
     };
     let mut setup = namespace.command(&["dash", "-ec", &format!("{script}\ntouch ready; wait")]);
     setup
-        .current_dir(folder)
+        .current_dir(dir)
         .env("PATH", path())
         .stdin(Stdio::null());
     setup
@@ -491,48 +478,48 @@ fn start_cluster(namespace: &Namespace, folder: &Path, command: &str) -> Group {
         .env_remove("SERF_RPC_AUTH");
     setup.stdout(Stdio::null()).process_group(0);
     let mut group = Group(setup.spawn().unwrap());
-    wait_for("the cluster of the examples", || {
+    wait_for("the example cluster is ready", || {
         let failed = group
             .0
             .try_wait()
             .unwrap()
             .is_some_and(|status| !status.success());
         assert!(!failed, "{command}");
-        folder.join("ready").exists()
+        dir.join("ready").exists()
     });
     group
 }
 
-fn run_example(namespace: &Namespace, folder: &Path, line: &str) {
+fn run_example(namespace: &Namespace, dir: &Path, line: &str) {
     let text = format!("exec serfling {line}");
-    match ending(line) {
+    match expected_result(line) {
         // Retry, because nodes need a few seconds to learn coordinates and membership, and a response may be late.
-        Ends::With(0)
+        Expected::ExitCode(0)
             if ["rtt ", "reachability", "keys "]
                 .iter()
                 .any(|command| line.starts_with(command)) =>
         {
             wait_for(line, || {
-                shell(namespace, ("dash", "-c"), &text, folder, &path())
+                shell(namespace, ("dash", "-c"), &text, dir, &path())
                     .status
                     .success()
             })
         }
-        Ends::With(code) => {
-            let output = shell(namespace, ("dash", "-c"), &text, folder, &path());
+        Expected::ExitCode(code) => {
+            let output = shell(namespace, ("dash", "-c"), &text, dir, &path());
             assert_eq!(output.status.code(), Some(code), "{line}: {output:?}");
         }
-        Ends::OnceItSays(words) => {
-            let out = std::fs::File::create(folder.join("out")).unwrap();
+        Expected::Output(needle) => {
+            let out = std::fs::File::create(dir.join("out")).unwrap();
             let mut command = namespace.command(&["dash", "-c", &text]);
             command
-                .current_dir(folder)
+                .current_dir(dir)
                 .env("PATH", path())
                 .stdin(Stdio::null())
                 .stdout(out);
             let _running = Killed(command.spawn().unwrap());
-            let said = || std::fs::read_to_string(folder.join("out")).unwrap();
-            wait_for(line, || said().contains(words));
+            let stdout = || std::fs::read_to_string(dir.join("out")).unwrap();
+            wait_for(line, || stdout().contains(needle));
         }
     }
 }

@@ -7,13 +7,13 @@
     reason = "a test fails by panicking"
 )]
 
-mod circles;
 #[path = "../common/mod.rs"]
 mod common;
 mod configuration_page;
 mod deployments;
 mod documentation;
+mod import_cycles;
+mod layers;
 mod recipes;
 mod reference_pages;
 mod release;
-mod rooms;

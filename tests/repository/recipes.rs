@@ -18,7 +18,7 @@ fn recipe(name: &str) -> String {
 }
 
 /// Starts a member with `role` and `port` tags that joins the load balancer's agent.
-fn member(balancer: &Agent, name: &str, role: &str, port: u16) -> Agent {
+fn start_member(balancer: &Agent, name: &str, role: &str, port: u16) -> Agent {
     let arguments = [
         format!("-node={name}"),
         format!("-join=127.0.0.1:{}", balancer.gossip_port),
@@ -30,7 +30,7 @@ fn member(balancer: &Agent, name: &str, role: &str, port: u16) -> Agent {
 }
 
 /// Starts the load balancer's agent. The recipe reads `head` in `directory`, writes `list`, and logs to `reloads`.
-fn balancer(
+fn start_balancer(
     kind: Kind,
     format: &str,
     directory: &Path,
@@ -57,9 +57,9 @@ fn load_balancer_drops_a_server_that_left_while_its_agent_was_stopped() {
     let path = |name: &str| directory.path().join(name);
     std::fs::write(path("head"), "").unwrap();
     let ports = (free_port(), free_port());
-    let mut first = balancer(Kind::Serfling, "haproxy", directory.path(), ports, &[]);
-    let staying = member(&first, "web-1", "web", 8080);
-    let mut leaving = member(&first, "web-2", "web", 8081);
+    let mut first = start_balancer(Kind::Serfling, "haproxy", directory.path(), ports, &[]);
+    let staying = start_member(&first, "web-1", "web", 8080);
+    let mut leaving = start_member(&first, "web-2", "web", 8081);
     wait_for("both servers", || read(&path("history")).contains("web-2"));
     first.connect().leave().unwrap();
     first.wait_exit();
@@ -68,28 +68,28 @@ fn load_balancer_drops_a_server_that_left_while_its_agent_was_stopped() {
 
     std::fs::remove_file(path("history")).unwrap();
     let join = format!("-join=127.0.0.1:{}", staying.gossip_port);
-    let _second = balancer(Kind::Serfling, "haproxy", directory.path(), ports, &[&join]);
+    let _second = start_balancer(Kind::Serfling, "haproxy", directory.path(), ports, &[&join]);
     wait_for("only the remaining server", || {
         read(&path("history")) == "    server web-1 127.0.0.1:8080 check\n"
     });
 }
 
 #[test]
-fn a_load_balancer_has_the_servers_that_live() {
+fn load_balancer_lists_exactly_the_live_servers() {
     for (kind, format) in [
         (Kind::Serfling, "haproxy"),
         (Kind::Serfling, "nginx"),
         (Kind::Reference, "haproxy"),
     ] {
-        let folder = tempfile::tempdir().unwrap();
-        let path = |name: &str| folder.path().join(name);
-        std::fs::write(path("head"), "# what goes before\n").unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name);
+        std::fs::write(path("head"), "# header\n").unwrap();
         std::fs::write(path("list"), "").unwrap();
-        let private = std::fs::Permissions::from_mode(0o640);
-        std::fs::set_permissions(path("list"), private.clone()).unwrap();
+        let permissions = std::fs::Permissions::from_mode(0o640);
+        std::fs::set_permissions(path("list"), permissions.clone()).unwrap();
         let ports = (free_port(), free_port());
-        let balancer = balancer(kind, format, folder.path(), ports, &[]);
-        let shows = |servers: &[(&str, u16)]| {
+        let balancer = start_balancer(kind, format, dir.path(), ports, &[]);
+        let wait_for_servers = |servers: &[(&str, u16)]| {
             let server = |(name, port): &(&str, u16)| match format {
                 "haproxy" => format!("    server {name} 127.0.0.1:{port} check\n"),
                 _ => format!("    server 127.0.0.1:{port};  # {name}\n"),
@@ -100,32 +100,36 @@ fn a_load_balancer_has_the_servers_that_live() {
                 (_, []) => "upstream web {\n    server 127.0.0.1:9 down;\n}\n".to_owned(),
                 _ => format!("upstream web {{\n{list}}}\n"),
             };
-            let expected = format!("# what goes before\n{list}");
+            let expected = format!("# header\n{list}");
             wait_for(&format!("{kind:?}: {expected}"), || {
                 read(&path("list")) == expected
             });
         };
-        shows(&[]);
-        let one = member(&balancer, "web-1", "web", 8080);
-        shows(&[("web-1", 8080)]);
+        wait_for_servers(&[]);
+        let web1 = start_member(&balancer, "web-1", "web", 8080);
+        wait_for_servers(&[("web-1", 8080)]);
         // A member with another role changes nothing.
-        let _database = member(&balancer, "db-1", "db", 5432);
-        let two = member(&balancer, "web-2", "web", 8081);
-        shows(&[("web-1", 8080), ("web-2", 8081)]);
+        let _database = start_member(&balancer, "db-1", "db", 5432);
+        let web2 = start_member(&balancer, "web-2", "web", 8081);
+        wait_for_servers(&[("web-1", 8080), ("web-2", 8081)]);
         // An invalid port does not affect the lines of other members.
         for port in ["0", "99999", "80;", "x", "-1", ""] {
-            two.connect().update_tags(&[("port", port)], &[]).unwrap();
-            shows(&[("web-1", 8080)]);
-            two.connect().update_tags(&[("port", "8081")], &[]).unwrap();
-            shows(&[("web-1", 8080), ("web-2", 8081)]);
+            web2.connect().update_tags(&[("port", port)], &[]).unwrap();
+            wait_for_servers(&[("web-1", 8080)]);
+            web2.connect()
+                .update_tags(&[("port", "8081")], &[])
+                .unwrap();
+            wait_for_servers(&[("web-1", 8080), ("web-2", 8081)]);
         }
-        one.connect().update_tags(&[("port", "9090")], &[]).unwrap();
-        shows(&[("web-1", 9090), ("web-2", 8081)]);
-        one.connect().leave().unwrap();
-        shows(&[("web-2", 8081)]);
+        web1.connect()
+            .update_tags(&[("port", "9090")], &[])
+            .unwrap();
+        wait_for_servers(&[("web-1", 9090), ("web-2", 8081)]);
+        web1.connect().leave().unwrap();
+        wait_for_servers(&[("web-2", 8081)]);
         let mode = std::fs::metadata(path("list")).unwrap().permissions();
-        assert_eq!(mode.mode() & 0o777, private.mode());
-        wait_for("a reload each time", || {
+        assert_eq!(mode.mode() & 0o777, permissions.mode());
+        wait_for("each change causes one reload", || {
             read(&path("reloads")).lines().count() == 5 + 2 * 6
         });
     }
@@ -134,44 +138,42 @@ fn a_load_balancer_has_the_servers_that_live() {
 #[test]
 fn router_dispatches_to_handler_named_after_event() {
     for kind in Kind::BOTH {
-        let folder = tempfile::tempdir().unwrap();
-        let handlers = folder.path().join("handlers");
+        let dir = tempfile::tempdir().unwrap();
+        let handlers = dir.path().join("handlers");
         std::fs::create_dir(&handlers).unwrap();
-        let seen = folder.path().join("seen");
+        let event_log = dir.path().join("event_log");
         let install = |path: &Path, text: &str| {
             std::fs::write(path, format!("#!/bin/sh\n{text}\n")).unwrap();
             std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
         };
-        let note = format!("echo $SERF_EVENT $(cat) >> {}", seen.display());
+        let log_event = format!("echo $SERF_EVENT $(cat) >> {}", event_log.display());
         install(
             &handlers.join("member-join"),
-            &format!("cut -f1 | sed 's/^/join /' >> {}", seen.display()),
+            &format!("cut -f1 | sed 's/^/join /' >> {}", event_log.display()),
         );
-        install(&folder.path().join("outside"), &note);
+        install(&dir.path().join("outside"), &log_event);
         let handler = format!(
             "-event-handler=*=HANDLERS={} {}",
             handlers.display(),
             recipe("handler-router/router.sh")
         );
         let agent = Agent::start(kind, &[&handler]);
-        wait_for("the join", || read(&seen) == "join n1\n");
+        wait_for("the join", || read(&event_log) == "join n1\n");
         // A handler that is added later does not get earlier events.
-        install(&handlers.join("user-deploy"), &note);
+        install(&handlers.join("user-deploy"), &log_event);
         install(&handlers.join("query-uptime"), "echo up since today");
         let mut client = agent.connect();
-        for name in ["nobody-s", "../outside", "x/../../outside", "deploy"] {
+        for name in ["unhandled", "../outside", "x/../../outside", "deploy"] {
             client.user_event(name, b"v1", false).unwrap();
         }
-        wait_for("the event", || read(&seen).lines().count() >= 2);
-        assert_eq!(read(&seen), "join n1\nuser v1\n");
+        wait_for("the event", || read(&event_log).lines().count() >= 2);
+        assert_eq!(read(&event_log), "join n1\nuser v1\n");
         let mut request = QueryRequest::default();
         request.name = "uptime".into();
         request.timeout = Some(Duration::from_secs(15));
-        let answers = client.query(&request).unwrap();
-        let answer = client
-            .next(&answers, Some(crate::common::PATIENCE))
-            .unwrap();
+        let query = client.query(&request).unwrap();
+        let reply = client.next(&query, Some(crate::common::PATIENCE)).unwrap();
         let (from, payload) = ("n1".to_owned(), b"up since today\n".to_vec());
-        assert_eq!(answer, Some(QueryReply::Response { from, payload }));
+        assert_eq!(reply, Some(QueryReply::Response { from, payload }));
     }
 }

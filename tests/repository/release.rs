@@ -7,7 +7,7 @@ use std::process::Command;
 const SCRIPT: &str = include_str!("../../dist/release");
 
 /// The columns of each row in the script's table of targets.
-fn machines() -> Vec<Vec<&'static str>> {
+fn target_table() -> Vec<Vec<&'static str>> {
     let (_, table) = SCRIPT.split_once("\nmachines=\"\n").unwrap();
     let lines = table.split("\n\"").next().unwrap().lines();
     lines
@@ -20,7 +20,7 @@ fn documentation_lists_every_release_artifact() {
     let page = include_str!("../../docs/install.md");
     let (_, section) = page.split_once("\n## Install from a release\n").unwrap();
     let section = section.split("\n## ").next().unwrap();
-    let offered: BTreeSet<_> = section
+    let documented: BTreeSet<_> = section
         .split('`')
         .filter_map(|code| {
             code.strip_prefix("serfling-*-")
@@ -29,29 +29,29 @@ fn documentation_lists_every_release_artifact() {
         .filter(|name| !name.ends_with(".ipk"))
         .map(str::to_owned)
         .collect();
-    let mut made = BTreeSet::new();
-    for machine in machines() {
-        let [name, _, _, _, _, architecture] = *machine else {
-            panic!("{machine:?}")
+    let mut built = BTreeSet::new();
+    for row in target_table() {
+        let [name, _, _, _, _, architecture] = *row else {
+            panic!("{row:?}")
         };
-        made.insert(name.to_owned());
+        built.insert(name.to_owned());
         if architecture != "-" {
-            made.insert(format!("{architecture}.deb"));
-            made.insert(format!("container-{architecture}.tar"));
+            built.insert(format!("{architecture}.deb"));
+            built.insert(format!("container-{architecture}.tar"));
         }
     }
-    assert_eq!(offered, made);
+    assert_eq!(documented, built);
 }
 
 #[test]
-fn every_packed_file_exists() {
+fn every_packaged_file_exists() {
     let mut files = 0;
     for line in SCRIPT
         .lines()
         .filter_map(|line| line.trim().strip_prefix("put "))
     {
-        let words: Vec<_> = line.split(' ').collect();
-        let (_, sources) = words.split_last().unwrap();
+        let args: Vec<_> = line.split(' ').collect();
+        let (_, sources) = args.split_last().unwrap();
         for source in sources
             .iter()
             .skip(1)
@@ -73,16 +73,16 @@ fn every_packed_file_exists() {
 fn release_notes_have_one_line_per_paragraph() {
     let (_, rest) = SCRIPT.split_once("\nnotes() {\n").unwrap();
     let (notes, _) = rest.split_once("\n}\n").unwrap();
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let changelog = "# Changelog\n\n## [Unreleased]\n\n## [1.2.3] - 2026-12-23\n\nThe\nfirst.\n\n### Added\n\n- One\n  - and\n    a half.\n\
         - `two`\n  three.\n\n```sh\na\nb\n```\nLast\nline.\n\n## [1.2.2]\n\nOld.\n";
-    std::fs::write(folder.path().join("CHANGELOG.md"), changelog).unwrap();
+    std::fs::write(dir.path().join("CHANGELOG.md"), changelog).unwrap();
     let output = Command::new("bash")
         .args([
             "-c",
             &format!("set -eu; version=1.2.3; notes() {{\n{notes}\n}}; notes"),
         ])
-        .current_dir(&folder)
+        .current_dir(&dir)
         .output()
         .unwrap();
     assert_eq!(

@@ -46,7 +46,7 @@ fn push_pulls(world: &World, node: usize) -> u64 {
 }
 
 #[test]
-#[ignore = "prints figures"]
+#[ignore = "manual: prints measurements"]
 fn mass_start() {
     let count = node_count();
     for loss in [0.0, 0.1] {
@@ -65,7 +65,7 @@ fn mass_start() {
 }
 
 #[test]
-#[ignore = "prints figures"]
+#[ignore = "manual: prints measurements"]
 fn partition() {
     let count = node_count();
     for (seed, apart) in [(1, count / 2), (1, 1), (2, 1), (3, 1)] {
@@ -85,7 +85,7 @@ fn partition() {
 }
 
 #[test]
-#[ignore = "prints figures"]
+#[ignore = "manual: prints measurements"]
 fn churn() {
     let count = node_count();
     for period in [10, 1] {
@@ -109,7 +109,7 @@ fn churn() {
 }
 
 #[test]
-#[ignore = "prints figures"]
+#[ignore = "manual: prints measurements"]
 fn idle() {
     let count = node_count();
     let mut world = cluster(1, count);

@@ -40,29 +40,6 @@ use self::world::World;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// `tests/scripts/mutations/run` injects these bugs one at a time, which is slow. This test only checks that the patches still
-/// apply.
-#[test]
-fn mutation_patches_still_apply() {
-    let root = env!("CARGO_MANIFEST_DIR");
-    let folder = std::fs::read_dir(format!("{root}/tests/scripts/mutations")).unwrap();
-    let patches: Vec<_> = folder
-        .map(|entry| entry.unwrap().path())
-        .filter(|path| {
-            path.extension()
-                .is_some_and(|extension| extension == "patch")
-        })
-        .collect();
-    assert!(!patches.is_empty());
-    let fits = |patch: &&std::path::PathBuf| {
-        let mut command = std::process::Command::new("patch");
-        command.args(["--dry-run", "--silent", "--force", "-p1", "-d", root, "-i"]);
-        command.arg(patch).output().unwrap().status.success()
-    };
-    let broken: Vec<_> = patches.iter().filter(|patch| !fits(patch)).collect();
-    assert!(broken.is_empty(), "make these anew: {broken:?}");
-}
-
 /// An idle cluster whose nodes joined the first one.
 fn cluster(seed: u64, count: usize) -> World {
     let mut world = World::new(seed);

@@ -120,7 +120,7 @@ fn fast_cluster_reports_no_failure_at_5_percent_loss() {
 }
 
 #[test]
-#[ignore = "prints figures"]
+#[ignore = "manual: prints measurements"]
 fn traffic_and_detection_figures() {
     for (name, timing) in [
         ("lan", Timing::LAN),
@@ -147,7 +147,7 @@ fn traffic_and_detection_figures() {
 }
 
 #[test]
-#[ignore = "prints figures"]
+#[ignore = "manual: prints measurements"]
 fn false_positive_figures() {
     for loss in [0.05, 0.1, 0.2, 0.3] {
         let counts = [Timing::FAST, Timing::LAN, Timing::METERED]

@@ -114,6 +114,11 @@ fn main() -> ExitCode {
     };
     let well = match arguments {
         Some(arguments) => run(&arguments),
+        // Without optimization, the default run would take a minute.
+        None if !cfg!(optimized) => run(&Arguments {
+            seeds: 0..1,
+            ..USUAL
+        }),
         None => run(&USUAL) & run(&USUAL_CHURN) & run(&USUAL_SIEGE),
     };
     if well {

@@ -1,6 +1,6 @@
 //! Socket behavior that must be the same on every platform: delayed data, full buffers, closes and resets.
 //!
-//! This test binary needs only the library's public API, `log` and the standard library, so that `tests/scripts/targets` can
+//! This test binary needs only the library's public API, `log` and the standard library, so that `tests/task cross` can
 //! also run it under Wine.
 
 #![allow(

@@ -1,50 +1,43 @@
-#!/usr/bin/env bash
-# Checks the library's cargo features: each compiles alone and in useful combinations, and pulls in no more crates than
-# it needs. The documentation of the most commonly embedded features has no broken links.
-set -euo pipefail
-cd "$(dirname "$0")/../.."
-# Use a separate target directory, so that this script can run alongside other builds.
-export CARGO_TARGET_DIR=$PWD/target/features
+# tests/task features
+#
+# Checks that each cargo feature compiles alone without warnings, and that the library's features pull in no more crates than
+# they need.
 
-# For each feature set: the maximum number of crates, including this one, and the crates that must not be among them.
+# Columns: features, maximum number of crates including this one, and crates that must not be among them.
 sockets='mio|rustix|signal-hook'
-daemon='clap|jiff|serde_json|ratatui|if-addrs'
-limits="
-client                25  $sockets|$daemon
-serf                  60  $sockets|$daemon
-reactor               40  $daemon
-serf,reactor          75  $daemon
-http                  45  clap|jiff|ratatui|if-addrs
-"
-while read -r features most unwanted; do
-  [ -n "$features" ] || continue
-  crates=$(cargo tree --locked -e normal --no-default-features --features "$features" --prefix none --format '{p}' \
-    | cut -d' ' -f1 | sort -u)
+daemon='jiff|serde_json|ratatui|if-addrs'
+while read -r features count_max forbidden; do
+  crates=$(cargo tree --locked -e normal --no-default-features --features "$features" --prefix none --format '{p}' |
+    cut -d' ' -f1 | sort -u)
   count=$(wc -l <<<"$crates")
-  if [ "$count" -gt "$most" ] || grep -Ex "$unwanted" <<<"$crates"; then
-    echo "$features: $count crates, of $most at the most, and none of $unwanted" >&2
-    exit 1
-  fi
-  printf '%-18s %3s crates\n' "$features" "$count"
-done <<<"$limits"
+  [ "$count" -le "$count_max" ] || fail "feature set $features has $count crates; the limit is $count_max"
+  if found=$(grep -Ex "$forbidden" <<<"$crates"); then fail "feature set $features must not depend on: $found"; fi
+  printf '%-14s %3s crates\n' "$features" "$count"
+done <<END
+client        25  $sockets|$daemon
+serf          60  $sockets|$daemon
+reactor       40  $daemon
+serf,reactor  75  $daemon
+http          45  jiff|ratatui|if-addrs
+END
 
-# Build the documentation for the feature sets that embedders use.
+for features in client serf reactor serf,reactor http dns mdns cli top bench; do
+  echo "clippy: $features"
+  cargo clippy --locked --quiet --no-default-features --features "$features" -- -D warnings
+done
+
+# Links to items of a disabled feature would be broken. The separate directory preserves the complete documentation.
 for features in client serf,reactor; do
-  echo "documentation with $features"
-  RUSTDOCFLAGS="-D warnings" cargo doc --locked --quiet --no-deps --lib --no-default-features --features "$features"
+  echo "rustdoc: $features"
+  RUSTDOCFLAGS="-D warnings" cargo doc --locked --quiet --no-deps --lib --no-default-features --features "$features" \
+    --target-dir target/features
 done
 
-# `client`, `reactor` and both with `serf` are in the examples below, `cli` and `top` in tests/run's lints.
-for features in serf bench dns http mdns; do
-  echo "$features"
-  cargo check --locked --quiet --lib --no-default-features --features "$features"
-done
-
-# The examples for embedders with the features that they need.
-cp Cargo.lock tests/scripts/embedder/Cargo.lock
+# Build the examples as a separate crate, each with only the features that it needs.
+cp Cargo.lock tests/tasks/embedder/Cargo.lock
 check_examples() {
-  echo "$@"
-  cargo check --quiet --manifest-path tests/scripts/embedder/Cargo.toml --features "$@"
+  echo "examples: $*"
+  cargo check --quiet --manifest-path tests/tasks/embedder/Cargo.toml --target-dir target/features --features "$@"
 }
 check_examples client --bin=watch_members
 check_examples mio,tokio --bin=embed_mio --bin=embed_tokio

@@ -106,6 +106,7 @@ else
     run_on 1 "${copy//10.99.7.2/10.99.7.$machine}" >"$work/output" 2>&1 || fail "$(cat "$work/output")"
   done
 fi
+[ "$(run_on 1 "stat -c %a /etc/serfling/secrets.json")" = 600 ] || fail "secrets.json must be readable only by root"
 # The last command of the block waits for another machine.
 for machine in 1 2 3; do
   run_on $machine "$(block README.md "Connect two machines")" >"$work/$machine.join" 2>&1 &

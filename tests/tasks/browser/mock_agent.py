@@ -1,4 +1,4 @@
-"""A made-up agent before the real page: 300 members, some with the longest names, IPv6 addresses, ten tags, or markup."""
+"""A mock agent that serves the real status page with 300 members, including long names, IPv6 addresses, many tags and markup."""
 
 import http.server
 import json
@@ -12,12 +12,12 @@ HOSTILE = "<img src=x onerror=document.title='owned'>\u202e\n\"'&"
 HOURS = 3600
 
 
-def member(number, dice):
-    """One of ten has a name of 63 letters, one of seven an IPv6 address, one of five ten tags."""
-    role = dice.choice(["web", "db", "cache", "queue", "backup"])
+def member(number, rng):
+    """Every tenth member has a 63-character name, every seventh an IPv6 address, and every fifth ten tags."""
+    role = rng.choice(["web", "db", "cache", "queue", "backup"])
     name = f"{role}{number}" if number % 10 else (f"{role}{number}-" + "abcdefghijkl-" * 5)[:63]
     address = f"10.0.{number // 250}.{number % 250 + 1}" if number % 7 else f"2001:db8:85a3:1234:5678:8a2e:{number:x}:7334"
-    tags = {"role": role, "dc": dice.choice(["east", "west"])}
+    tags = {"role": role, "dc": rng.choice(["east", "west"])}
     if number % 5 == 0:
         tags |= {f"tag{at}": "v" * (at * 4) for at in range(8)}
     if number == 6:
@@ -27,32 +27,32 @@ def member(number, dice):
 
 
 def cluster():
-    dice = random.Random(1)
-    members = [member(number, dice) for number in range(1, 301)]
+    rng = random.Random(1)
+    members = [member(number, rng) for number in range(1, 301)]
     for at, status, seconds in [(69, 4, 700), (2, 4, 30 * HOURS), (150, 3, 5000), (299, 3, 90)]:
         members[at] |= {"Status": status, "StatusSeconds": seconds, "StatusFrom": members[4]["Name"]}
     coordinates = []
-    for at, each in enumerate(members):
-        place = [dice.gauss(0.004 * (at % 3), 0.001) for _ in range(8)]
-        coordinates.append({"Node": each["Name"], "Segment": "", "Coord": {"Adjustment": 0, "Error": 0.1, "Height": 1e-5, "Vec": place}})
+    for at, node in enumerate(members):
+        position = [rng.gauss(0.004 * (at % 3), 0.001) for _ in range(8)]
+        coordinates.append({"Node": node["Name"], "Segment": "", "Coord": {"Adjustment": 0, "Error": 0.1, "Height": 1e-5, "Vec": position}})
     return members, coordinates
 
 
 class Agent(http.server.ThreadingHTTPServer):
-    """Answers until `is_dead`; then connections are cut."""
+    """Responds until `is_dead` is set, and then closes connections without a response."""
 
     daemon_threads = True
     request_queue_size = 64
-    up = 50 * HOURS
+    uptime = 50 * HOURS
 
     def __init__(self):
-        super().__init__(("127.0.0.1", 0), Requests)
+        super().__init__(("127.0.0.1", 0), Handler)
         self.is_dead = False
         self.members, self.coordinates = cluster()
         self.base = f"http://127.0.0.1:{self.server_port}"
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
-    def answer(self, path):
+    def response(self, path):
         if path.startswith("/v1/agent/members"):
             return self.members
         if path.startswith("/v1/coordinate"):
@@ -71,28 +71,28 @@ class Agent(http.server.ThreadingHTTPServer):
             waves = int(600 * math.sin(at / 900) + at * 2)
             return [at, [waves * 9, waves * 8, at * 900, at, at, int(at / 40), 2 + int(at / 4000) % 3, 2, len(self.members), int(at / 7), int(at / 3)]]
 
-        ages = sorted({round(self.up * (at / 120) ** 4) for at in range(1, 120)}, reverse=True)
+        ages = sorted({round(self.uptime * (at / 120) ** 4) for at in range(1, 120)}, reverse=True)
         keys = "packets_in packets_out probe_ack_micros probe_acks probes probes_failed failed left members events requests"
-        return {"Keys": keys.split(), "Samples": [sample(self.up - age) for age in ages], "Now": sample(self.up)}
+        return {"Keys": keys.split(), "Samples": [sample(self.uptime - age) for age in ages], "Now": sample(self.uptime)}
 
     def events(self, last):
-        """What happened since the event `last`, or since the start, as server-sent events."""
-        told = [
+        """Yields server-sent events. The history is replayed only if the client sent no `last` event ID."""
+        history = [
             (1, "member-join", {"Members": self.members[:16]}),
             (2 * HOURS, "member-failed", {"Members": [self.members[4]]}),
             (2 * HOURS + 200, "member-join", {"Members": [self.members[4]]}),
             (20 * HOURS, "member-failed", {"Members": [self.members[2]]}),
-            (self.up - 800, "user", {"Name": "deploy", "Payload": "", "Text": "1.4.2"}),
-            (self.up - 700, "member-failed", {"Members": [self.members[69]]}),
-            (self.up - 60, "user", {"Name": HOSTILE, "Payload": "", "Text": HOSTILE}),
-            (self.up - 30, "query", {"Name": "load", "Payload": "", "Text": ""}),
+            (self.uptime - 800, "user", {"Name": "deploy", "Payload": "", "Text": "1.4.2"}),
+            (self.uptime - 700, "member-failed", {"Members": [self.members[69]]}),
+            (self.uptime - 60, "user", {"Name": HOSTILE, "Payload": "", "Text": HOSTILE}),
+            (self.uptime - 30, "query", {"Name": "load", "Payload": "", "Text": ""}),
         ]
-        yield f"event: hello\ndata: {json.dumps({'At': self.up})}\n\n"
-        for number, (at, kind, data) in enumerate(told if last is None else [], 1):
+        yield f"event: hello\ndata: {json.dumps({'At': self.uptime})}\n\n"
+        for number, (at, kind, data) in enumerate(history if last is None else [], 1):
             yield f"id: 7-{number}\nevent: {kind}\ndata: {json.dumps({'Event': kind, 'At': at, **data})}\n\n"
 
 
-class Requests(http.server.BaseHTTPRequestHandler):
+class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         if self.server.is_dead:
             return
@@ -107,7 +107,7 @@ class Requests(http.server.BaseHTTPRequestHandler):
                 self.wfile.write(event.encode())
         else:
             self.end_headers()
-            self.wfile.write(json.dumps(self.server.answer(self.path)).encode())
+            self.wfile.write(json.dumps(self.server.response(self.path)).encode())
 
     def log_message(self, *_):
         pass

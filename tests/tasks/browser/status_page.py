@@ -191,7 +191,7 @@ def test_outcomes(browser, directory):
 def test_no_external_resources(browser, base):
     loaded = browser.run("return performance.getEntriesByType('resource').map(entry => entry.name)")
     assert loaded and all(name.startswith((base, "data:")) for name in loaded), loaded
-    assert browser.complaints() == []
+    assert browser.console_errors() == []
 
 
 def test_unresponsive_agent(browser, cluster):

@@ -1,4 +1,4 @@
-"""A browser without a window, driven over WebDriver (W3C) with nothing but the standard library."""
+"""A minimal W3C WebDriver client for headless Chromium that uses only the standard library."""
 
 import base64
 import json
@@ -9,12 +9,12 @@ import tempfile
 import time
 import urllib.request
 
-PATIENCE = 30
+TIMEOUT_SECONDS = 30
 
 
 def wait_for(what, condition):
-    """Waits until `condition` returns something, and returns that."""
-    deadline = time.monotonic() + PATIENCE
+    """Polls `condition` until it returns a truthy value, and returns that value."""
+    deadline = time.monotonic() + TIMEOUT_SECONDS
     while time.monotonic() < deadline:
         try:
             if found := condition():
@@ -22,24 +22,21 @@ def wait_for(what, condition):
         except (OSError, LookupError):
             pass
         time.sleep(0.05)
-    raise AssertionError(f"gave up waiting: {what}")
+    raise AssertionError(f"timed out waiting: {what}")
 
 
 class Browser:
-    """Chromium by its driver; both are found on the path."""
+    """A Chromium session. `chromium` and `chromedriver` must be in PATH."""
 
     def __init__(self, port, width, height, dark=False):
-        self.folder = tempfile.mkdtemp()
-        driver = shutil.which("chromedriver")
-        chromium = shutil.which("chromium") or shutil.which("google-chrome")
-        if not driver or not chromium:
-            raise SystemExit("this needs a browser and its driver: apt-get install chromium chromium-driver")
+        self.profile_dir = tempfile.mkdtemp()
+        driver, chromium = shutil.which("chromedriver"), shutil.which("chromium")
         self.base = f"http://127.0.0.1:{port}"
         self.driver = subprocess.Popen([driver, f"--port={port}"], stdout=subprocess.DEVNULL)
         wait_for("the driver is ready", lambda: self.call("GET", "/status")["ready"])
         arguments = [
             "--headless=new", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking",
-            "--disable-component-update", "--disable-sync", f"--window-size={width},{height}", f"--user-data-dir={self.folder}",
+            "--disable-component-update", "--disable-sync", f"--window-size={width},{height}", f"--user-data-dir={self.profile_dir}",
             *(["--no-sandbox"] if os.geteuid() == 0 else []),
             *(["--force-dark-mode", "--blink-settings=preferredColorScheme=0"] if dark else []),
         ]
@@ -52,31 +49,31 @@ class Browser:
         data = json.dumps(body or {}).encode() if method == "POST" else None
         request = urllib.request.Request(self.base + path, data, {"Content-Type": "application/json"}, method=method)
         try:
-            with urllib.request.urlopen(request, timeout=2 * PATIENCE) as answer:
-                return json.load(answer)["value"]
+            with urllib.request.urlopen(request, timeout=2 * TIMEOUT_SECONDS) as response:
+                return json.load(response)["value"]
         except urllib.error.HTTPError as error:
             raise AssertionError(error.read().decode()[:500]) from error
 
-    def open(self, address):
-        self.call("POST", self.session + "/url", {"url": address})
+    def open(self, url):
+        self.call("POST", self.session + "/url", {"url": url})
 
     def window(self):
         return self.call("GET", self.session + "/window")
 
-    def open_tab(self, address):
-        """Opens an address in a new tab, which stays in the background. Returns the tab."""
-        before = self.window()
+    def open_tab(self, url):
+        """Opens a URL in a new tab, which stays in the background. Returns the tab."""
+        previous = self.window()
         tab = self.call("POST", self.session + "/window/new", {"type": "tab"})["handle"]
         self.switch(tab)
-        self.open(address)
-        self.switch(before)
+        self.open(url)
+        self.switch(previous)
         return tab
 
     def switch(self, window):
         self.call("POST", self.session + "/window", {"handle": window})
 
     def run(self, script):
-        """What a script returns, run in the page."""
+        """Runs a script in the page and returns its result."""
         return self.call("POST", self.session + "/execute/sync", {"script": script, "args": []})
 
     def resize(self, width, height):
@@ -87,19 +84,19 @@ class Browser:
         self.call("POST", f"{self.session}/element/{next(iter(found.values()))}/{action}", body)
 
     def type(self, selector, text):
-        """Types as a person does, with keys."""
+        """Sends keystrokes to an element."""
         self.act(selector, "value", {"text": text})
 
     def click(self, selector):
         self.act(selector, "click", {})
 
     def screenshot(self, path):
-        picture = self.call("GET", self.session + "/screenshot")
+        image = self.call("GET", self.session + "/screenshot")
         with open(path, "wb") as file:
-            file.write(base64.b64decode(picture))
+            file.write(base64.b64decode(image))
 
-    def complaints(self):
-        """What the browser's console says: errors of the script, and what the page's policy refused."""
+    def console_errors(self):
+        """Script errors and Content Security Policy violations from the browser console."""
         lines = self.call("POST", self.session + "/se/log", {"type": "browser"})
         return [line["message"] for line in lines if line["level"] == "SEVERE"]
 
@@ -109,4 +106,4 @@ class Browser:
         finally:
             self.driver.terminate()
             self.driver.wait()
-            shutil.rmtree(self.folder, ignore_errors=True)
+            shutil.rmtree(self.profile_dir, ignore_errors=True)

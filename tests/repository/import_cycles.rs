@@ -2,34 +2,31 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::LazyLock;
-
-use regex::Regex;
 
 /// The path of a module or other item from the crate root.
-type Item = Vec<String>;
+type ItemPath = Vec<String>;
 
 /// The paths that each module uses, without its tests, and whether it re-exports them.
-struct Modules(BTreeMap<Item, Vec<(bool, String)>>);
+struct Modules(BTreeMap<ItemPath, Vec<(bool, String)>>);
 
 impl Modules {
     fn read() -> Self {
         let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-        let (mut folders, mut modules) = (vec![source.clone()], BTreeMap::new());
-        while let Some(folder) = folders.pop() {
-            for entry in std::fs::read_dir(folder).unwrap() {
+        let (mut dirs, mut modules) = (vec![source.clone()], BTreeMap::new());
+        while let Some(dir) = dirs.pop() {
+            for entry in std::fs::read_dir(dir).unwrap() {
                 let path = entry.unwrap().path();
                 let name = path.file_stem().unwrap().to_str().unwrap();
                 if name == "tests" {
                     continue;
                 }
                 if path.is_dir() {
-                    folders.push(path);
+                    dirs.push(path);
                 } else if path.extension().is_some_and(|extension| extension == "rs") {
                     let module = path.strip_prefix(&source).unwrap().with_extension("");
                     let names = module.iter().map(|name| name.to_str().unwrap().to_owned());
                     let names = names.filter(|name| !["mod", "lib", "main"].contains(&&**name));
-                    modules.insert(names.collect(), uses(&code(&path)));
+                    modules.insert(names.collect(), used_paths(&read_code(&path)));
                 }
             }
         }
@@ -37,7 +34,7 @@ impl Modules {
     }
 
     /// Resolves a path used in `module` to an absolute path. Returns `None` for other crates.
-    fn absolute(&self, module: &Item, path: &str) -> Option<Item> {
+    fn resolve(&self, module: &ItemPath, path: &str) -> Option<ItemPath> {
         let mut names = path
             .split("::")
             .map(|name| name.trim().to_owned())
@@ -60,7 +57,7 @@ impl Modules {
     }
 
     /// The module that defines an item, following re-exports.
-    fn home(&self, item: &Item) -> Option<Item> {
+    fn defining_module(&self, item: &ItemPath) -> Option<ItemPath> {
         let module = (0..=item.len()).rev().map(|length| item[..length].to_vec());
         let module = module
             .into_iter()
@@ -69,11 +66,11 @@ impl Modules {
             return Some(module);
         };
         let exported = self.0[&module].iter().find_map(|(is_public, path)| {
-            let item = self.absolute(&module, path).filter(|_| *is_public)?;
+            let item = self.resolve(&module, path).filter(|_| *is_public)?;
             (item.last() == Some(name)).then_some(item)
         });
         match exported {
-            Some(origin) if origin != *item => self.home(&origin),
+            Some(origin) if origin != *item => self.defining_module(&origin),
             _ => Some(module),
         }
     }
@@ -84,7 +81,7 @@ impl Modules {
         for (module, paths) in &self.0 {
             let imported = paths
                 .iter()
-                .filter_map(|(_, path)| self.home(&self.absolute(module, path)?))
+                .filter_map(|(_, path)| self.defining_module(&self.resolve(module, path)?))
                 .filter(|other| !module.starts_with(other) && !other.starts_with(module))
                 .map(|other| other.join("::"));
             graph.entry(module.join("::")).or_default().extend(imported);
@@ -93,7 +90,8 @@ impl Modules {
     }
 }
 
-fn code(path: &Path) -> String {
+/// The code in a file, without comments and inline tests.
+fn read_code(path: &Path) -> String {
     let text = std::fs::read_to_string(path).unwrap();
     let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
     let lines = code.lines().filter(|line| !line.trim().starts_with("//"));
@@ -101,26 +99,46 @@ fn code(path: &Path) -> String {
 }
 
 /// The paths that code uses, and whether it re-exports them.
-fn uses(code: &str) -> Vec<(bool, String)> {
-    static IMPORT: LazyLock<Regex> =
-        LazyLock::new(|| Regex::new(r"(?m)^ *(pub(?:\([^)]*\))? )?use ([^;]+);").unwrap());
-    static PATH: LazyLock<Regex> =
-        LazyLock::new(|| Regex::new(r"(?-u:\b)(?:crate|super|self)(?:::[a-zA-Z0-9_]+)+").unwrap());
-    let imports = IMPORT.captures_iter(code).flat_map(|found| {
-        let paths = branches(&found[2]).into_iter();
-        let is_public = found.get(1).is_some();
-        paths.map(move |path| (is_public, path))
-    });
-    let rest = IMPORT.replace_all(code, "");
-    let others = PATH
-        .find_iter(&rest)
-        .map(|path| (false, path.as_str().to_owned()));
-    imports.chain(others).collect()
+fn used_paths(code: &str) -> Vec<(bool, String)> {
+    let (mut paths, mut lines) = (Vec::new(), code.lines());
+    while let Some(line) = lines.next() {
+        let Some((is_public, tree)) = parse_use(line) else {
+            paths.extend(inline_paths(line).map(|path| (false, path.to_owned())));
+            continue;
+        };
+        let mut tree = tree.to_owned();
+        while !tree.contains(';') {
+            tree += lines.next().unwrap();
+        }
+        let (tree, _) = tree.split_once(';').unwrap();
+        paths.extend(
+            expand_use_tree(tree)
+                .into_iter()
+                .map(|path| (is_public, path)),
+        );
+    }
+    paths
+}
+
+/// If the line starts a `use` declaration, returns whether that is a re-export, and the text after the keyword.
+fn parse_use(line: &str) -> Option<(bool, &str)> {
+    let (visibility, tree) = line.trim_start().split_once("use ")?;
+    let is_public =
+        visibility == "pub " || visibility.starts_with("pub(") && visibility.ends_with(") ");
+    (is_public || visibility.is_empty()).then_some((is_public, tree))
+}
+
+/// The paths in a line of code that start with `crate`, `super` or `self`.
+fn inline_paths(line: &str) -> impl Iterator<Item = &str> {
+    let tokens =
+        line.split(|char: char| !char.is_ascii_alphanumeric() && char != '_' && char != ':');
+    let paths = tokens.map(|token| token.trim_end_matches(':'));
+    paths.filter(|path| matches!(path.split_once("::"), Some(("crate" | "super" | "self", _))))
 }
 
 /// Expands an import tree such as `super::{a, b::{c, d}}` into individual paths.
-fn branches(tree: &str) -> Vec<String> {
-    let Some((stem, rest)) = tree.split_once('{') else {
+fn expand_use_tree(tree: &str) -> Vec<String> {
+    let Some((prefix, rest)) = tree.split_once('{') else {
         let path = tree.split(" as ").next().unwrap().trim();
         return Vec::from_iter((!path.is_empty()).then(|| path.to_owned()));
     };
@@ -138,46 +156,58 @@ fn branches(tree: &str) -> Vec<String> {
             parts.last_mut().unwrap().push(char);
         }
     }
-    let paths = parts.iter().flat_map(|part| branches(part));
-    paths.map(|path| format!("{}{path}", stem.trim())).collect()
+    let paths = parts.iter().flat_map(|part| expand_use_tree(part));
+    paths
+        .map(|path| format!("{}{path}", prefix.trim()))
+        .collect()
 }
 
 /// The modules that are part of an import cycle or lie on a path between two cycles.
-fn circles(mut ties: BTreeMap<String, BTreeSet<String>>) -> BTreeSet<String> {
+fn modules_in_cycles(mut graph: BTreeMap<String, BTreeSet<String>>) -> BTreeSet<String> {
     loop {
-        let before = ties.clone();
-        let imported: BTreeSet<_> = before.values().flatten().collect();
-        ties.retain(|name, others| {
-            others.retain(|other| before.contains_key(other));
-            imported.contains(name) && !others.is_empty()
+        let previous = graph.clone();
+        let imported: BTreeSet<_> = previous.values().flatten().collect();
+        graph.retain(|name, imports| {
+            imports.retain(|other| previous.contains_key(other));
+            imported.contains(name) && !imports.is_empty()
         });
-        if ties == before {
-            return ties.into_keys().collect();
+        if graph == previous {
+            return graph.into_keys().collect();
         }
     }
 }
 
 #[test]
 fn modules_have_no_import_cycles() {
-    let cycle = circles(Modules::read().imports());
-    assert!(cycle.is_empty(), "{cycle:?}");
+    let cycle = modules_in_cycles(Modules::read().imports());
+    assert!(cycle.is_empty(), "import cycle among {cycle:?}");
 }
 
 #[test]
 fn import_cycle_is_detected() {
-    let ties = |pairs: &[(&str, &str)]| {
-        let mut ties = BTreeMap::<String, BTreeSet<String>>::new();
+    let graph_of = |pairs: &[(&str, &str)]| {
+        let mut graph = BTreeMap::<String, BTreeSet<String>>::new();
         for (from, to) in pairs {
-            let others = ties.entry((*from).to_owned()).or_default();
-            others.insert((*to).to_owned());
+            let imports = graph.entry((*from).to_owned()).or_default();
+            imports.insert((*to).to_owned());
         }
-        ties
+        graph
     };
-    let (chain, back) = ([("a", "b"), ("b", "c"), ("x", "a")], ("c", "a"));
-    assert!(circles(ties(&chain)).is_empty());
-    let circle = circles(ties(&[&chain[..], &[back]].concat()));
-    assert_eq!(circle, ["a", "b", "c"].map(str::to_owned).into());
-    let paths = branches("super::{a, b::{c, d as e}, self}");
+    let (chain, back_edge) = ([("a", "b"), ("b", "c"), ("x", "a")], ("c", "a"));
+    assert!(modules_in_cycles(graph_of(&chain)).is_empty());
+    let cycle = modules_in_cycles(graph_of(&[&chain[..], &[back_edge]].concat()));
+    assert_eq!(cycle, ["a", "b", "c"].map(str::to_owned).into());
+}
+
+#[test]
+fn imports_and_inline_paths_are_found() {
+    let code = "pub(crate) use super::{\n    a,\n};\nlet b = crate::c::d::<u8>();";
+    let expected = [
+        (true, "super::a".to_owned()),
+        (false, "crate::c::d".to_owned()),
+    ];
+    assert_eq!(used_paths(code), expected);
+    let paths = expand_use_tree("super::{a, b::{c, d as e}, self}");
     assert_eq!(
         paths,
         ["super::a", "super::b::c", "super::b::d", "super::self"]

@@ -1,0 +1,164 @@
+//! Enforces the architecture: a module imports only lower layers, and the protocol cores neither read a clock nor perform I/O.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+/// The top-level modules, from the lowest layer to the highest. Each may import only the lower modules that are listed for it.
+const LAYERS: &[(&str, &[&str])] = &[
+    ("util", &[]),
+    ("model", &["util"]),
+    ("name_map", &["model"]),
+    ("wire", &["model", "util"]),
+    ("mdns", &["util", "wire"]),
+    ("cluster", &["model", "util"]),
+    ("gossip", &["model", "name_map", "util"]),
+    ("why", &["gossip", "model", "util"]),
+    (
+        "serf",
+        &["cluster", "gossip", "model", "name_map", "util", "why"],
+    ),
+    ("sessions", &["cluster", "model", "util", "wire"]),
+    ("rpc", &["cluster", "model", "sessions", "util", "wire"]),
+    ("http", &["cluster", "model", "sessions", "util", "wire"]),
+    ("dns", &["cluster", "model", "sessions", "util", "wire"]),
+    ("client", &["model", "util", "wire"]),
+    ("reactor", &["mdns", "model", "sessions", "util"]),
+    (
+        "node",
+        &[
+            "cluster", "dns", "http", "mdns", "model", "reactor", "rpc", "serf", "sessions", "util",
+        ],
+    ),
+    (
+        "agent",
+        &[
+            "client", "cluster", "dns", "gossip", "http", "mdns", "model", "node", "reactor",
+            "rpc", "serf", "util",
+        ],
+    ),
+    ("bench", &["client", "model", "reactor", "util", "wire"]),
+];
+
+fn source_dir() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("src")
+}
+
+/// The source files of a module and their code, excluding tests.
+fn sources(module: &str) -> Vec<(PathBuf, String)> {
+    let file = source_dir().join(module).with_extension("rs");
+    let mut files: Vec<_> = file.exists().then_some(file).into_iter().collect();
+    let mut dirs: Vec<_> = vec![source_dir().join(module)];
+    while let Some(dir) = dirs.pop() {
+        for entry in std::fs::read_dir(dir).into_iter().flatten() {
+            let path = entry.unwrap().path();
+            match path.is_dir() {
+                true if path.ends_with("tests") => {}
+                true => dirs.push(path),
+                false if path.ends_with("tests.rs") => {}
+                false => files.push(path),
+            }
+        }
+    }
+    assert!(!files.is_empty(), "module {module} does not exist");
+    let code = |path: PathBuf| {
+        let text = std::fs::read_to_string(&path).unwrap();
+        let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+        // Names in the documentation are not imports.
+        let lines = code.lines().filter(|line| !line.trim().starts_with("//"));
+        (path, lines.collect::<Vec<_>>().join("\n"))
+    };
+    files.into_iter().map(code).collect()
+}
+
+/// The top-level modules that the code refers to.
+fn imports(code: &str) -> BTreeSet<&str> {
+    let rest = code.split("crate::").skip(1);
+    rest.filter_map(|rest| {
+        let end = rest.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+        rest.get(..end.unwrap_or(rest.len()))
+    })
+    .filter(|module| !module.is_empty())
+    .collect()
+}
+
+#[test]
+fn modules_import_only_lower_layers() {
+    for (index, (module, allowed)) in LAYERS.iter().enumerate() {
+        let lower_layers: BTreeSet<_> = LAYERS[..index].iter().map(|(module, _)| *module).collect();
+        assert!(
+            allowed.iter().all(|import| lower_layers.contains(import)),
+            "{module} lists a higher layer"
+        );
+        for (file, code) in sources(module) {
+            assert!(
+                !code.contains("crate::{"),
+                "{}: use one `crate::` import per module",
+                file.display()
+            );
+            for import in imports(&code) {
+                assert!(
+                    import == *module || allowed.contains(&import),
+                    "{} imports {import}, which is not allowed for {module}",
+                    file.display()
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn every_module_is_assigned_a_layer() {
+    let layers: BTreeSet<_> = LAYERS
+        .iter()
+        .map(|(module, _)| (*module).to_owned())
+        .collect();
+    // The CLI and the crate roots may import everything.
+    let top_level = ["cli", "lib", "main"].map(str::to_owned);
+    for entry in std::fs::read_dir(source_dir()).unwrap() {
+        let path = entry.unwrap().path();
+        let module = path.file_stem().unwrap().to_str().unwrap().to_owned();
+        assert!(
+            layers.contains(&module) || top_level.contains(&module),
+            "{module} is missing from LAYERS"
+        );
+    }
+}
+
+/// The sans-I/O cores take the time as an argument, so neither clock jumps nor a slow machine affect them.
+#[test]
+fn protocol_cores_are_sans_io() {
+    const FORBIDDEN: [&str; 9] = [
+        "Instant::now",
+        "SystemTime",
+        "Timestamp::now",
+        "std::fs",
+        "thread::spawn",
+        "thread::sleep",
+        "TcpStream",
+        "UdpSocket",
+        "rand::rng(",
+    ];
+    const CORES: [&str; 15] = [
+        "util/address",
+        "util/log_ring",
+        "util/msgpack",
+        "util/timer_wheel",
+        "cluster",
+        "dns",
+        "gossip",
+        "http",
+        "mdns",
+        "model",
+        "rpc",
+        "serf",
+        "sessions",
+        "agent/program",
+        // Only this file: the rest of `node` is the event loop.
+        "node/mod",
+    ];
+    for (file, code) in CORES.into_iter().flat_map(sources) {
+        for pattern in FORBIDDEN {
+            assert!(!code.contains(pattern), "{pattern} in {}", file.display());
+        }
+    }
+}
