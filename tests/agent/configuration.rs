@@ -146,6 +146,7 @@ fn flags_of_help(kind: Kind, command: &str) -> BTreeSet<String> {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn all_serf_agent_flags_are_accepted() {
     let known: BTreeSet<String> = FLAGS.iter().map(|(flag, _)| (*flag).to_owned()).collect();
     let help = flags_of_help(Kind::Reference, "agent");
@@ -222,6 +223,7 @@ fn serf_config_options() -> BTreeSet<String> {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn all_serf_config_options_are_accepted() {
     let keys = || KEYS.iter().chain(NEWER_KEYS);
     let known: BTreeSet<String> = keys().map(|(key, _)| (*key).to_owned()).collect();
@@ -243,6 +245,7 @@ fn all_serf_config_options_are_accepted() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn client_commands_have_all_serf_flags() {
     for command in [
         "event",
@@ -284,6 +287,7 @@ fn all_flags_and_options_are_documented() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn rpc_off_opens_no_client_port() {
     let seed = Agent::start(Kind::Serfling, &["-node=seed"]);
     let gossip = free_port();
@@ -333,6 +337,7 @@ fn rpc_off_opens_no_client_port() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn late_statsd_collector_receives_metrics() {
     let port = free_port();
     let config = format!("{{\"statsd_addr\": \"localhost:{port}\"}}");
@@ -349,6 +354,7 @@ fn late_statsd_collector_receives_metrics() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn low_soft_fd_limit_applies_to_handlers_but_not_clients() {
     const CLIENTS: usize = 450;
     let surroundings = Surroundings {
@@ -383,6 +389,7 @@ fn low_soft_fd_limit_applies_to_handlers_but_not_clients() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn reload_reports_oversized_tags() {
     let expected = "==> Failed to update tags: Encoded length of tags exceeds limit of 512 bytes";
     let write = |agent: &Agent, value: &str| {

@@ -271,6 +271,7 @@ fn are_alike(file: &[u8], [theirs, ours]: [Option<Running>; 2]) {
 }
 
 #[test]
+#[ignore = "needs namespaces, serf"]
 fn config_file_acceptance_matches_serf() {
     let texts = ALIKE.iter().map(|text| text.as_bytes());
     let files: Vec<&[u8]> = texts.chain(ALIKE_BYTES.iter().copied()).collect();
@@ -287,6 +288,7 @@ fn config_file_acceptance_matches_serf() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn tags_and_keyring_file_acceptance_matches_serf() {
     assert_eq!(compare("-tags-file", TAGS, are_alike), 9);
     assert_eq!(compare("-keyring-file", KEYRINGS, are_alike), 3);

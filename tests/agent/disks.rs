@@ -17,6 +17,7 @@ const LOST: u64 = 50;
 const WRITE_TIME: Duration = Duration::from_secs(15);
 
 #[test]
+#[ignore = "needs namespaces"]
 fn full_disk_drops_whole_log_lines_and_counts_them() {
     let name = "disks::full_disk_drops_whole_log_lines_and_counts_them";
     with_own_mounts(name, || {
@@ -84,6 +85,7 @@ fn full_disk_drops_whole_log_lines_and_counts_them() {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn hanging_log_disk_does_not_stall_agent() {
     let folder = tempfile::tempdir().unwrap();
     let log = folder.path().join("log");
@@ -140,6 +142,7 @@ fn disk_system_calls(trace: &str, process: u32) -> Vec<&str> {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn event_loop_performs_no_disk_io() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name).display().to_string();

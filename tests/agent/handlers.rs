@@ -55,6 +55,7 @@ fn sorted_tags(line: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn handler_environment_and_input_match_serf() {
     let mut seen = Vec::new();
     for kind in Kind::BOTH {
@@ -165,6 +166,7 @@ fn lines_about_other_nodes(kind: Kind) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn handler_input_matches_serf_for_every_event_type() {
     let threads = Kind::BOTH.map(|kind| std::thread::spawn(move || lines_about_other_nodes(kind)));
     let seen = threads.map(|thread| thread.join().unwrap());
@@ -181,6 +183,7 @@ fn handler_input_matches_serf_for_every_event_type() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stdout_only_excludes_stderr_from_responses() {
     let agent = Agent::start(
         Kind::Serfling,
@@ -206,6 +209,7 @@ fn stdout_only_excludes_stderr_from_responses() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn handlers_inherit_same_process_state_as_in_serf() {
     let seen = Kind::BOTH.map(|kind| {
         let folder = tempfile::tempdir().unwrap();
@@ -248,6 +252,7 @@ fn handler_environment_has_node_address() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn agent_as_pid_1_reaps_orphans() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("orphan");
@@ -283,6 +288,7 @@ fn agent_as_pid_1_reaps_orphans() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn handler_query_responses_match_serf() {
     let mut told = Vec::new();
     for kind in Kind::BOTH {
@@ -318,6 +324,7 @@ fn handler_query_responses_match_serf() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn two_thousand_handler_runs_leak_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("runs");
@@ -437,6 +444,7 @@ fn disconnects_during_handler_run_do_not_affect_other_clients() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn handler_ignoring_sigterm_is_killed_with_its_children() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("pids");

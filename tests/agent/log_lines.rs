@@ -259,6 +259,7 @@ fn interleaved_serf_log_entries_are_split() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn log_lines_parsed_by_scripts_match_serf() {
     assert!(STEPS.iter().any(|(step, _)| step.contains(NEW_KEY)));
     let threads = Kind::BOTH.map(|kind| {

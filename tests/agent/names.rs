@@ -23,6 +23,7 @@ fn dig(port: u16, arguments: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn dns_resolves_members_until_they_fail() {
     let port = free_port();
     let address = format!("-dns-addr=127.0.0.1:{port}");
@@ -65,6 +66,7 @@ fn dns_resolves_members_until_they_fail() {
 }
 
 #[test]
+#[ignore = "needs dig"]
 fn dns_wildcard_bind_is_dual_stack_and_warns() {
     let port = free_port();
     let address = format!("-dns-addr=0.0.0.0:{port}");
@@ -89,6 +91,7 @@ const GET: &str =
 
 /// The configurations are taken from the documentation.
 #[test]
+#[ignore = "needs namespaces"]
 fn haproxy_and_prometheus_find_members() {
     let namespace = Namespace::new();
     namespace.add_interface("lan");

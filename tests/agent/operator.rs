@@ -73,6 +73,7 @@ fn check_conventions(page: &str) {
 }
 
 #[test]
+#[ignore = "needs promtool"]
 fn metrics_follow_prometheus_conventions() {
     let port = free_port();
     let metrics = format!("-metrics-addr=127.0.0.1:{port}");
@@ -164,6 +165,7 @@ fn service_manager_is_notified_of_ready_and_stopping() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn statsd_metric_names_match_serf() {
     let mut names = Vec::new();
     for kind in Kind::BOTH {

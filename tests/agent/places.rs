@@ -106,6 +106,7 @@ fn start(place: Place, folder: &Path) -> Agent {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn file_updates_preserve_links_mounts_owner_and_mode() {
     let name = "places::file_updates_preserve_links_mounts_owner_and_mode";
     with_own_mounts(name, || {
@@ -165,6 +166,7 @@ fn file_updates_preserve_links_mounts_owner_and_mode() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn read_only_snapshot_does_not_prevent_rejoin() {
     let name = "places::read_only_snapshot_does_not_prevent_rejoin";
     with_own_mounts(name, || {
@@ -238,6 +240,7 @@ fn stdout_redirected_to_snapshot_is_rejected() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn check_detects_full_disk() {
     with_own_mounts("places::check_detects_full_disk", || {
         let (root, own) = (tempdir_in_memory(), tempfile::tempdir().unwrap());
@@ -269,6 +272,7 @@ until (-e "$folder/done") {
 "#;
 
 #[test]
+#[ignore = "needs root, perl, setpriv"]
 fn symlink_race_exposes_no_file_to_another_user() {
     if !geteuid().is_root() {
         return println!("only root can give files away");

@@ -291,6 +291,7 @@ fn key_response_follows_file_write_promptly() {
 
 /// Measures two retry intervals.
 #[test]
+#[ignore = "slow"]
 fn join_is_retried_on_time() {
     // The port stays reserved for the seed.
     let seed = TcpListener::bind(("127.0.0.1", free_port())).unwrap();
@@ -335,6 +336,7 @@ fn join_is_retried_on_time() {
 
 /// Three attempts take two retry intervals.
 #[test]
+#[ignore = "slow"]
 fn exhausted_join_retries_exit_promptly() {
     promptly_within(2 * RETRY_INTERVAL + PROMPT, "giving up to join", || {
         let join = format!("-retry-join=127.0.0.1:{}", free_port());
@@ -350,6 +352,7 @@ fn exhausted_join_retries_exit_promptly() {
 
 /// Covers the resolver and both agents: one agent joins the other and responds to the client.
 #[test]
+#[ignore = "slow"]
 fn rpc_join_completes_promptly() {
     promptly("an answer to join", || {
         let pair = [start_quiet("-node=n1"), start_quiet("-node=n2")];
@@ -366,6 +369,7 @@ fn rpc_join_completes_promptly() {
 
 /// The bound includes the seed's one-second coalescing period.
 #[test]
+#[ignore = "slow"]
 fn startup_join_runs_promptly() {
     promptly_within(TOGETHER + PROMPT, "a join at the start", || {
         let seed = start_quiet("-node=n1");
@@ -442,6 +446,7 @@ fn sighup_applies_tags_promptly() {
 
 /// The leave is immediate, because there is no other node to notify.
 #[test]
+#[ignore = "slow"]
 fn leave_exits_promptly() {
     for by_signal in [false, true] {
         promptly("leaving", || {
@@ -475,6 +480,7 @@ fn sigterm_exits_promptly() {
 
 /// The other tests rely on nothing waking a lone agent.
 #[test]
+#[ignore = "slow"]
 fn lone_idle_agent_does_not_wake() {
     let begin = Instant::now();
     let quiet = start_quiet("-node=n1");

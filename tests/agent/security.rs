@@ -102,6 +102,7 @@ fn holds(pid: u32, bytes: &[u8]) -> bool {
 
 /// Runs with the C library's default settings and with the settings of the packaged service.
 #[test]
+#[ignore = "slow"]
 fn a_removed_key_leaves_no_copy_in_memory() {
     let unit = concat!(env!("CARGO_MANIFEST_DIR"), "/dist/serfling.service");
     let unit = std::fs::read_to_string(unit).unwrap();

@@ -29,6 +29,7 @@ fn send(agent: &Agent, signal: u8) {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn nonfatal_signals_match_serf() {
     for kind in Kind::BOTH {
         let mut agent = Agent::start(kind, &[]);
@@ -73,6 +74,7 @@ fn code_after(kind: Kind, signal: u8) -> Option<i32> {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn fatal_signals_match_serf() {
     for signal in FATAL {
         let mut codes = Kind::BOTH.map(|kind| code_after(kind, signal));
@@ -134,6 +136,7 @@ fn names(text: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn sigusr1_dumps_metrics_to_stderr() {
     let ours = figures(Kind::Serfling, "refused:\n");
     let shown = names(&ours);

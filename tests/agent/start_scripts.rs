@@ -57,6 +57,7 @@ fn both(script: &str, expected: &str) {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn nohup_script_with_log_watcher_works() {
     both(
         r#"
@@ -85,6 +86,7 @@ cat errors
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn supervisor_that_treats_stderr_as_failure_works() {
     both(
         r#"
@@ -103,6 +105,7 @@ wait
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn init_script_with_pid_file_works() {
     both(
         r#"
@@ -135,6 +138,7 @@ grep -o '\[WARN\] serf: Shutdown without a Leave$' log
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn unit_with_quoted_empty_variable_works() {
     both(
         r#"
@@ -152,6 +156,7 @@ cat errors
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn startup_errors_go_to_stdout() {
     both(
         r#"
@@ -167,6 +172,7 @@ exit 0
 }
 
 #[test]
+#[ignore = "needs grep, setpriv"]
 fn packaged_service_keeps_secrets_private() {
     let dist = Path::new(env!("CARGO_MANIFEST_DIR")).join("dist");
     let unit = std::fs::read_to_string(dist.join("serfling.service")).unwrap();
@@ -256,6 +262,7 @@ fn openwrt_configuration_is_valid() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn installed_files_are_root_writable_only_regardless_of_umask() {
     let name = "start_scripts::installed_files_are_root_writable_only_regardless_of_umask";
     with_own_mounts(name, || {

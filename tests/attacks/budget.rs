@@ -73,6 +73,7 @@ impl SmallHost {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn streams_without_the_key_are_shed() {
     for limit in [8 * MIB, 16 * MIB, 32 * MIB] {
         let mut host = SmallHost::start(limit, true, &[]);
@@ -97,6 +98,7 @@ fn streams_without_the_key_are_shed() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn burst_with_a_slow_handler_and_a_stalled_client_is_shed() {
     let mut host = SmallHost::start(8 * MIB, false, &["-event-handler=user=exec sleep 60"]);
     let mut subscribe = request("handshake", 0, Some(&map([("Version", 1.into())])));
@@ -112,6 +114,7 @@ fn burst_with_a_slow_handler_and_a_stalled_client_is_shed() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn large_events_and_long_joins_stay_within_the_budget() {
     for name in [
         "1000 events of 60 KB",

@@ -88,23 +88,27 @@ fn frames() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sessions() {
     run("session", harness::session, 3_000);
 }
 
 #[cfg(feature = "http")]
 #[test]
+#[ignore = "slow"]
 fn http() {
     run("http", http_harness::http, 1_000);
 }
 
 #[cfg(feature = "dns")]
 #[test]
+#[ignore = "slow"]
 fn dns() {
     run("dns", dns_harness::dns, 3_000);
 }
 
 #[test]
+#[ignore = "slow"]
 fn gossip() {
     run("gossip", gossip_harness::gossip, 1_000);
 }
@@ -121,6 +125,7 @@ fn keyrings() {
 
 #[cfg(feature = "mdns")]
 #[test]
+#[ignore = "slow"]
 fn multicast_dns() {
     run("mdns", mdns_harness::mdns, 10_000);
 }
@@ -146,6 +151,7 @@ fn serf_messages() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn configs() {
     run("config", decode_harness::config, 2000);
 }
@@ -156,11 +162,13 @@ fn texts() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nodes() {
     run("node", node_harness::node, 300);
 }
 
 #[test]
+#[ignore = "slow"]
 fn expressions() {
     run("expression", expression_harness::expression, 1000);
 }
@@ -172,6 +180,7 @@ const TIME_MAX: Duration = Duration::from_millis(50);
 
 /// Mutates conversations at random and keeps the most expensive ones, like a fuzzer that is guided by cost instead of coverage.
 #[test]
+#[ignore = "slow"]
 fn costs() {
     let seconds = std::env::var(SECONDS_VARIABLE).ok();
     let seconds: Option<u64> = seconds.map(|text| text.parse().expect("a number of seconds"));

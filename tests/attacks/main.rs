@@ -117,6 +117,7 @@ const USUAL: &[&str] = &[
 ];
 
 #[test]
+#[ignore = "needs serf"]
 fn sample_attacks_do_not_stall_agent() {
     let all = [
         rpc::CASES,

@@ -261,6 +261,7 @@ fn status(kind: Kind, agent: &Agent, line: &[&str]) -> i32 {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn accepted_command_lines_match_serf() {
     let documentation = documentation();
     for agent_kind in Kind::BOTH {
@@ -316,6 +317,7 @@ fn agent_end(kind: Kind, arguments: &[&str], expected: End) -> Result<End, Strin
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn accepted_agent_arguments_match_serf() {
     for (arguments, expected) in AGENTS {
         for kind in Kind::BOTH {

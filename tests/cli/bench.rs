@@ -68,6 +68,7 @@ const WORKLOADS: [Workload; 11] = [
 ];
 
 #[test]
+#[ignore = "needs serf"]
 fn every_workload_runs_against_both_agents() {
     for kind in Kind::BOTH {
         let agent = Agent::start(kind, &["-tag=role=web"]);
@@ -118,6 +119,7 @@ fn every_workload_runs_against_both_agents() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn workloads_are_mixed_and_the_log_is_followed() {
     for kind in Kind::BOTH {
         let agent = Agent::start(kind, &["-log-level=debug"]);
@@ -150,6 +152,7 @@ fn workloads_are_mixed_and_the_log_is_followed() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn events_and_queries_are_measured_across_agents() {
     for kind in Kind::BOTH {
         let agents = ["a", "b"].map(|name| Agent::start(kind, &[&format!("-node={name}")]));
@@ -182,6 +185,7 @@ fn events_and_queries_are_measured_across_agents() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn joins_reach_the_given_agent_or_fail() {
     let (agent, other) = (
         Agent::start(Kind::Serfling, &[]),
@@ -199,6 +203,7 @@ fn joins_reach_the_given_agent_or_fail() {
 
 /// Under a load at which Serf drops events, deliveries and losses must add up to the number of events due.
 #[test]
+#[ignore = "needs serf"]
 fn losses_are_counted() {
     let agent = Agent::start(Kind::Reference, &[]);
     let arguments = [
@@ -400,6 +405,7 @@ fn printed(address: &str, arguments: &[&str]) -> String {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn runs_are_repeated_compared_and_cut_into_intervals() {
     let (a, b) = (
         Agent::start(Kind::Serfling, &[]),

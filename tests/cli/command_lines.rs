@@ -252,6 +252,7 @@ fn flag_after_argument_causes_a_warning() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn likely_mistakes_are_rejected_or_warned_about() {
     let agent = Agent::start(Kind::Serfling, &[]);
     for (line, last) in [
@@ -328,6 +329,7 @@ fn likely_mistakes_are_rejected_or_warned_about() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn binary_invoked_as_serf_uses_that_name() {
     let folder = tempfile::tempdir().unwrap();
     let link = folder.path().join("serf");
@@ -464,6 +466,7 @@ fn banner_shows_the_version_after_the_lines_that_serf_prints() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn rpc_client_on_wrong_port_gets_a_hint() {
     let ports = [free_port(), free_port(), free_port()];
     let [http, dns, metrics] = ports;

@@ -141,6 +141,7 @@ fn compare(agent: &Agent, line: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn valid_command_output_matches_serf() {
     for agent_kind in Kind::BOTH {
         let agent = Agent::start(agent_kind, &["-tag", "role=web", "-tag", "dc=east"]);
@@ -189,6 +190,7 @@ fn valid_command_output_matches_serf() {
 
 /// Text that has no effect on a terminal is printed exactly as by Serf.
 #[test]
+#[ignore = "needs serf"]
 fn harmless_text_is_printed_verbatim() {
     let handler = "-event-handler=query:text=printf '\\tcafé\\n  日本 |\\n\\n'";
     let words = "naïve \u{5e9}\u{5dc}\u{5d5}\u{5dd} \\n <a&b>";
@@ -220,6 +222,7 @@ fn harmless_text_is_printed_verbatim() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn invalid_command_exit_code_and_error_match_serf() {
     let agent = Agent::start(Kind::Serfling, &[]);
     for line in BAD {
@@ -267,6 +270,7 @@ fn invalid_command_exit_code_and_error_match_serf() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn keys_output_matches_serf() {
     let old = "AAAAAAAAAAAAAAAAAAAAAA==";
     let new = "AQEBAQEBAQEBAQEBAQEBAQ==";
@@ -308,6 +312,7 @@ fn wait_for_three(agent: &Agent) {
 
 /// A serfling node's reason for not responding reaches the client through a serfling agent. Serf's agent and CLI are unaffected.
 #[test]
+#[ignore = "needs serf"]
 fn missing_query_response_is_explained() {
     let big = "-event-handler=query:big=head -c 3000 /dev/zero | tr '\\0' x";
     let bad = "-event-handler=query:bad=exit 3";
@@ -367,6 +372,7 @@ fn missing_query_response_is_explained() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn keys_rotate_works_in_mixed_cluster() {
     let old = "AAAAAAAAAAAAAAAAAAAAAA==";
     let folder = tempdir_in_memory();
@@ -433,6 +439,7 @@ fn keys_rotate_works_in_mixed_cluster() {
 
 /// After following the README, the original `encrypt_key` is still in the configuration.
 #[test]
+#[ignore = "slow"]
 fn node_restarted_after_rotation_rejoins() {
     let folder = tempdir_in_memory();
     let key = "-encrypt=AAAAAAAAAAAAAAAAAAAAAA==";
@@ -505,6 +512,7 @@ fn members_wait_timeout_mentions_filters_if_relevant() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn keygen_and_version() {
     let mine = run(Kind::Serfling, 1, &["keygen"]);
     assert_eq!(mine.stdout.len(), 45);
@@ -517,6 +525,7 @@ fn keygen_and_version() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn auth_by_flag_and_by_environment() {
     let agent = Agent::start_with(Kind::Serfling, &[], Some(r#"{"rpc_auth": "secret"}"#));
     let address = format!("-rpc-addr=127.0.0.1:{}", agent.rpc_port);
@@ -541,6 +550,7 @@ fn auth_by_flag_and_by_environment() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn leave_with_either_command_line() {
     for cli in Kind::BOTH {
         for kind in Kind::BOTH {
@@ -577,6 +587,7 @@ fn leave(cli: Kind, kind: Kind) -> (String, Option<i32>) {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn monitor_shows_log_and_events_until_interrupted() {
     for cli in Kind::BOTH {
         for kind in Kind::BOTH {

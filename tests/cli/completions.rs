@@ -46,6 +46,7 @@ fn shell(port: u16, folder: &Path, command: &[&str]) -> String {
 }
 
 #[test]
+#[ignore = "needs bash"]
 fn bash_completes_commands_flags_values_and_members() {
     let agent = Agent::start(Kind::Serfling, &["-tag=role=web"]);
     let _evil = Agent::join_with(Kind::Serfling, &agent, "$(reboot)", &[]);
@@ -93,6 +94,7 @@ fn bash_completes_commands_flags_values_and_members() {
 }
 
 #[test]
+#[ignore = "needs fish"]
 fn fish_completes_the_same() {
     let agent = Agent::start(Kind::Serfling, &[]);
     let folder = installed();
@@ -124,6 +126,7 @@ fn fish_completes_the_same() {
 }
 
 #[test]
+#[ignore = "needs zsh"]
 fn zsh_completes_the_same() {
     let agent = Agent::start(Kind::Serfling, &[]);
     let folder = installed();
@@ -147,6 +150,7 @@ fn zsh_completes_the_same() {
 }
 
 #[test]
+#[ignore = "needs groff"]
 fn man_pages_cover_all_flags_and_options() {
     let folder = installed();
     let path = |name: &str| folder.path().join("share/man/man1").join(name);

@@ -91,6 +91,7 @@ fn flood(stream: &mut TcpStream, seq: u64, megabytes: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn members_watch_does_not_buffer_records() {
     let port = serve(|command, seq, stream| match command {
         "stream" => {

@@ -44,6 +44,7 @@ impl Watch {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn watch_prints_a_table_per_change() {
     for kind in Kind::BOTH {
         let mut agent = Agent::start(kind, &[]);
@@ -92,6 +93,7 @@ fn watch_prints_a_table_per_change() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn json_watch_prints_one_list_per_line() {
     for kind in Kind::BOTH {
         let agent = Agent::start(kind, &[]);
@@ -135,7 +137,7 @@ fn watch_exits_when_stdout_closes() {
     let mut line = Command::new("sh")
         .args([
             "-c",
-            "\"$0\" members -watch -rpc-addr=\"$1\" | sed q; echo ended",
+            "\"$0\" members -watch -rpc-addr=\"$1\" | head -1; echo ended",
         ])
         .arg(Kind::Serfling.program())
         .arg(format!("127.0.0.1:{}", agent.rpc_port))

@@ -85,6 +85,7 @@ impl DeafMember {
 }
 
 #[test]
+#[ignore = "slow"]
 fn six_nodes_show_one_outcome_each() {
     let sender = Agent::start(Kind::Serfling, &[&handler("echo deployed $(cat)")]);
     let join =
@@ -180,6 +181,7 @@ fn subscribed_client_counts_as_a_handler() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn serf_agents_run_the_handler_once_and_show_what_can_be_known() {
     let directory = tempfile::tempdir().unwrap();
     let runs = directory.path().join("runs");

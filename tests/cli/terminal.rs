@@ -6,6 +6,7 @@ use crate::common::agent::{Agent, Kind};
 use crate::common::terminal::Terminal;
 
 #[test]
+#[ignore = "needs serf"]
 fn members_watch_replaces_the_table_on_the_screen() {
     for kind in Kind::BOTH {
         let agent = Agent::start(kind, &[]);

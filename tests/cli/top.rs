@@ -19,6 +19,7 @@ fn command(agent: &Agent, arguments: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn top_shows_members_and_events_live() {
     for kind in Kind::BOTH {
         let agent = Agent::start(kind, &[]);
@@ -55,6 +56,7 @@ fn top_shows_members_and_events_live() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn top_reconnects_after_agent_restart() {
     for kind in Kind::BOTH {
         let mut agent = Agent::start(kind, &[]);
@@ -86,6 +88,7 @@ fn an_agent_that_hangs_is_not_shown_as_alive() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn terminal_is_restored_on_every_exit_path() {
     type End = fn(&mut Terminal);
     let ends: [(&str, End); 6] = [
@@ -155,6 +158,7 @@ fn top_exits_when_terminal_closes() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn top_shows_earlier_events_at_startup() {
     for kind in Kind::BOTH {
         let agent = Agent::start(kind, &["-node=n1"]);

@@ -9,6 +9,7 @@ use crate::common::sockets::listening;
 use crate::common::wait_for;
 
 #[test]
+#[ignore = "needs namespaces, serf"]
 fn wildcard_binds_match_serf() {
     let namespace = Namespace::new();
     namespace.ip("address add 10.7.7.1/32 dev lo");
@@ -75,6 +76,7 @@ fn announced(kind: Kind, namespace: &Namespace, flags: &[&str]) -> String {
 }
 
 #[test]
+#[ignore = "needs namespaces, serf"]
 fn advertised_address_matches_serf() {
     for (setting, expected) in [
         // Only the loopback interface.
@@ -200,6 +202,7 @@ fn advertised_address_matches_serf() {
 }
 
 #[test]
+#[ignore = "needs namespaces, serf"]
 fn explicit_address_is_advertised_even_if_not_private() {
     let namespace = Namespace::new();
     namespace.add_interface("v0");
@@ -228,6 +231,7 @@ fn explicit_address_is_advertised_even_if_not_private() {
 
 /// Two hosts on a direct link without a router have only link-local addresses. Serf fails to start in that case.
 #[test]
+#[ignore = "needs namespaces"]
 fn link_local_address_is_advertised_as_last_resort() {
     let namespace = Namespace::new();
     namespace.add_interface("v0");
@@ -297,6 +301,7 @@ const PAIRS: [[Kind; 2]; 3] = [
 ];
 
 #[test]
+#[ignore = "needs namespaces"]
 fn nodes_join_without_default_route() {
     for kinds in PAIRS {
         let settings: [&[&str]; 2] = [
@@ -308,6 +313,7 @@ fn nodes_join_without_default_route() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn nodes_join_on_ipv6_only_network() {
     for kinds in PAIRS {
         let settings: [&[&str]; 2] = [
@@ -319,6 +325,7 @@ fn nodes_join_on_ipv6_only_network() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn ipv4_and_ipv6_nodes_join_each_other() {
     for kinds in PAIRS {
         // Both nodes are dual-stack, but one advertises IPv4 and the other IPv6.

@@ -53,6 +53,7 @@ const KINDS: [[Kind; 3]; 2] = [
 ];
 
 #[test]
+#[ignore = "needs serf"]
 fn non_utf8_name_and_tags_propagate() {
     for [first, second, third] in KINDS {
         let a = Node::start(first, "a", &[]);
@@ -96,6 +97,7 @@ fn non_utf8_name_and_tags_propagate() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn non_utf8_event_names_are_delivered_and_replayed() {
     for [first, second, third] in KINDS {
         let a = Node::start(first, "a", &[]);
@@ -141,6 +143,7 @@ fn non_utf8_event_names_are_delivered_and_replayed() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn non_utf8_query_and_responder_names_round_trip() {
     for [first, second, _] in KINDS {
         // The local profile transmits a broadcast only twice, so it may miss a node.
@@ -186,6 +189,7 @@ fn non_utf8_query_and_responder_names_round_trip() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn snapshot_and_handlers_get_raw_bytes() {
     let folder = tempfile::tempdir().unwrap();
     let (snapshot, seen) = (folder.path().join("snapshot"), folder.path().join("seen"));

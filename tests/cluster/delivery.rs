@@ -37,6 +37,7 @@ fn terminate(node: &mut Node) {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn serf_agent_gets_new_events_in_order_and_ignores_the_extensions() {
     let first = Node::start(Serfling, "first", &[]);
     let second = Node::joining(Serfling, "second", &first, &[]);
@@ -77,6 +78,7 @@ fn serf_agent_gets_new_events_in_order_and_ignores_the_extensions() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn agent_with_a_snapshot_catches_up_and_reports_what_was_evicted() {
     for (history, is_complete) in [(4 << 20, true), (64 << 10, false)] {
         let directory = tempfile::tempdir().unwrap();

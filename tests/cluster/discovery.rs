@@ -14,6 +14,7 @@ use simple_dns::{CLASS, Name, Packet, QCLASS, QTYPE, Question, ResourceRecord};
 use socket2::{Domain, Socket, Type};
 
 #[test]
+#[ignore = "needs namespaces, serf"]
 fn serf_discovers_running_serfling() {
     let wire = Wire::new();
     let ours = wire.start(0, Kind::Serfling, &[]);
@@ -32,6 +33,7 @@ fn serf_discovers_running_serfling() {
 }
 
 #[test]
+#[ignore = "needs namespaces, serf"]
 fn serfling_discovers_running_serf() {
     let wire = Wire::new();
     let reference = wire.start(0, Kind::Reference, &[]);
@@ -44,6 +46,7 @@ fn serfling_discovers_running_serf() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn discovery_works_with_either_ip_version() {
     for without in ["-mdns-disable-ipv4", "-mdns-disable-ipv6"] {
         let wire = Wire::new();
@@ -55,6 +58,7 @@ fn discovery_works_with_either_ip_version() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn only_the_chosen_interface_is_used() {
     let wire = Wire::new();
     let apart = wire.start(0, Kind::Serfling, &["-mdns-iface=lo"]);
@@ -123,6 +127,7 @@ fn answer(cluster: &str, name: &str, qtype: QTYPE) -> BTreeSet<String> {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn loopback_mdns_records_match_serf_and_nodes_join() {
     let port = crate::common::agent::free_port();
     let bind = format!("-bind=127.0.0.1:{port}");

@@ -18,6 +18,7 @@ fn key(byte: u8, length: usize) -> String {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn all_key_sizes_interoperate() {
     for (number, length) in (1..).zip([16, 24, 32]) {
         let encrypt = format!("-encrypt={}", key(number, length));
@@ -37,6 +38,7 @@ fn all_key_sizes_interoperate() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn wrong_or_missing_key_is_rejected_in_both_directions() {
     let right = format!("-encrypt={}", key(1, 16));
     let wrong = format!("-encrypt={}", key(2, 16));
@@ -81,6 +83,7 @@ fn keyring(folder: &Path, name: &str, keys: &[&str]) -> (PathBuf, String) {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn key_rotation_works_from_serf_and_serfling() {
     for driver in [0, 1] {
         let (one, two) = (key(1, 16), key(2, 32));
@@ -144,6 +147,7 @@ fn key_rotation_works_from_serf_and_serfling() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn gossip_label_separates_clusters() {
     let blue = Node::start(Serfling, "blue", &["-gossip-label=blue"]);
     let other = Node::joining(Serfling, "other", &blue, &["-gossip-label=blue"]);
@@ -163,6 +167,7 @@ fn gossip_label_separates_clusters() {
 
 /// At each step of the rollout, peers may be one step behind or ahead.
 #[test]
+#[ignore = "needs serf"]
 fn encryption_can_be_enabled_without_downtime() {
     let folder = tempfile::tempdir().unwrap();
     let config = |incoming: bool, outgoing: bool| {

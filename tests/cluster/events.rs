@@ -55,6 +55,7 @@ fn user_events(
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn bursts_of_events_reach_every_node_once() {
     let mut nodes = five(&["-profile=lan"]);
     let streams: Vec<_> = nodes.iter_mut().map(|node| node.stream("user")).collect();
@@ -77,6 +78,7 @@ fn bursts_of_events_reach_every_node_once() {
 
 /// A faster sender would make Serf agents reject each other's events as too old.
 #[test]
+#[ignore = "needs serf"]
 fn burst_reaches_a_serf_agent_at_the_rate_that_it_tolerates() {
     const EVENTS: usize = 400;
     let ours = Node::start(Serfling, "ours", &["-profile=lan"]);
@@ -97,6 +99,7 @@ fn burst_reaches_a_serf_agent_at_the_rate_that_it_tolerates() {
 
 /// Events arrive faster than the agent can send them, so it applies backpressure to the clients.
 #[test]
+#[ignore = "slow"]
 fn event_flood_is_delivered_without_loss() {
     let a = Node::start(Serfling, "a", &["-profile=lan"]);
     let b = Node::joining(Serfling, "b", &a, &["-profile=lan"]);
@@ -121,6 +124,7 @@ fn event_flood_is_delivered_without_loss() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn queries_work_between_serf_and_serfling() {
     // The local profile transmits a broadcast only twice, so it may miss a node.
     let mut nodes = five(&["-tag", "role=web", "-profile=lan"]);
@@ -176,6 +180,7 @@ fn queries_work_between_serf_and_serfling() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn query_completes_early_once_all_members_respond() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("early.json");
@@ -201,6 +206,7 @@ fn query_completes_early_once_all_members_respond() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn query_filters_select_nodes() {
     // The local profile transmits a broadcast only twice, so it may miss a node.
     let lan = "-profile=lan";
@@ -251,6 +257,7 @@ fn query_filters_select_nodes() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn coordinates_and_reachability_work_in_mixed_cluster() {
     let mut nodes = vec![Node::start(Reference, "reference", &[])];
     let ours = Node::joining(Serfling, "ours", &nodes[0], &[]);
@@ -293,6 +300,7 @@ fn coordinates_and_reachability_work_in_mixed_cluster() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn events_before_join_are_delivered_only_with_replay() {
     for (first, second) in [(Reference, Serfling), (Serfling, Reference)] {
         let mut old = Node::start(first, "old", &[]);

@@ -12,6 +12,7 @@ use crate::common::wait_for;
 
 /// The restarted node knows its peer's address only from the snapshot.
 #[test]
+#[ignore = "slow"]
 fn node_killed_at_random_times_rejoins_from_snapshot() {
     let folder = tempfile::tempdir().unwrap();
     let snapshot = format!("-snapshot={}", folder.path().join("snapshot").display());

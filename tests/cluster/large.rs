@@ -37,6 +37,7 @@ fn cluster() -> Vec<Node> {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn large_events_and_queries_reach_every_node_within_seconds() {
     let mut nodes = cluster();
     let streams: Vec<_> = nodes

@@ -9,6 +9,7 @@ use crate::common::agent::{Kind, free_port};
 use Kind::{Reference, Serfling};
 
 #[test]
+#[ignore = "needs serf"]
 fn join_from_disallowed_network_gets_an_error() {
     // Connections on the loopback interface come from 127.0.0.1.
     let arguments = ["-advertise=127.0.0.2", "-gossip-allowed-cidr=127.0.0.2/32"];
@@ -26,6 +27,7 @@ fn join_from_disallowed_network_gets_an_error() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn five_nodes_agree_on_tags_failures_and_leaves() {
     // The local profile transmits a broadcast only twice, so it may reach only dead nodes.
     let profile = "-profile=lan";
@@ -80,6 +82,7 @@ fn five_nodes_agree_on_tags_failures_and_leaves() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn suspended_node_refutes_suspicion() {
     for kind in Kind::BOTH {
         // With this profile, the node is not declared failed for half a minute.
@@ -106,6 +109,7 @@ fn suspended_node_refutes_suspicion() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn rpc_join_counts_and_errors_match_serf() {
     let target = Node::start(Reference, "target", &[PATIENT]);
     let nobody = format!("127.0.0.1:{}", free_port());
@@ -123,6 +127,7 @@ fn rpc_join_counts_and_errors_match_serf() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn all_protocol_versions_interoperate() {
     for (theirs, ours) in [(2, 2), (3, 3), (4, 4), (5, 2), (2, 5), (4, 5)] {
         let version = |number: u8| format!("-protocol={number}");

@@ -16,6 +16,7 @@ use Kind::{Reference, Serfling};
 /// The node fails, is pruned, and restarts from its snapshot, so it sends no join intent. The LAN profile is required because
 /// the local profile retransmits too little to reach every node.
 #[test]
+#[ignore = "needs serf"]
 fn pruned_node_rejoins_promptly_from_snapshot() {
     const LAN: &str = "-profile=lan";
     for kind in [Reference, Serfling] {
@@ -55,6 +56,7 @@ fn pruned_node_rejoins_promptly_from_snapshot() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn missing_snapshot_members_are_reported() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("snapshot");
@@ -112,6 +114,7 @@ fn force_leave_succeeds_without_waiting_for_the_failure_detector() {
 
 /// Operators may prune a node first and shut it down afterwards.
 #[test]
+#[ignore = "needs serf"]
 fn member_pruned_while_running_is_never_reported_failed() {
     for kind in [Reference, Serfling] {
         let a = Node::start(Serfling, "a", &[]);
@@ -141,6 +144,7 @@ fn member_pruned_while_running_is_never_reported_failed() {
 
 /// The crash has not been detected yet, and the restarted node's alive message looks like a refutation of the prune.
 #[test]
+#[ignore = "needs serf"]
 fn pruned_serf_agent_rejoins_after_immediate_restart() {
     for joins_itself in [true, false] {
         let a = Node::start(Serfling, "a", &[PATIENT]);
@@ -172,6 +176,7 @@ fn pruned_serf_agent_rejoins_after_immediate_restart() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn mass_failure_is_reported_as_outage() {
     let a = Node::start(Serfling, "a", &[]);
     let kinds = [Serfling, Reference, Reference, Serfling, Reference];
@@ -208,6 +213,7 @@ fn mass_failure_is_reported_as_outage() {
 
 /// Serf agents are not disturbed by the diagnostic query, and the serfling agents have enough evidence.
 #[test]
+#[ignore = "needs serf"]
 fn why_diagnoses_failed_serf_agent() {
     let a = Node::start(Serfling, "a", &[]);
     let b = Node::joining(Serfling, "b", &a, &[]);
@@ -242,6 +248,7 @@ fn why_diagnoses_failed_serf_agent() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn key_operation_lists_unresponsive_nodes() {
     let arguments = ["-encrypt=AQEBAQEBAQEBAQEBAQEBAQ==", PATIENT];
     let a = Node::start(Serfling, "a", &arguments);
@@ -271,6 +278,7 @@ fn key_operation_lists_unresponsive_nodes() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn rejected_gossip_is_counted_by_source_and_reason() {
     let right = "-encrypt=AQEBAQEBAQEBAQEBAQEBAQ==";
     let inside = Node::start(Serfling, "inside", &[right]);

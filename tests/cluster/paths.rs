@@ -86,6 +86,7 @@ fn text(output: &Output) -> String {
 }
 
 #[test]
+#[ignore = "needs namespaces, serf"]
 fn tcp_only_node_sends_and_receives_events_and_queries() {
     for key in [None, Some(KEY)] {
         let mut hosts = Hosts::new("127.0.0.");
@@ -131,6 +132,7 @@ fn tcp_only_node_sends_and_receives_events_and_queries() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn packets_are_not_fragmented_in_tunnel() {
     let config = r#"{"query_response_size_limit": 9000, "user_event_size_limit": 9000,
         "enable_compression": false}"#;

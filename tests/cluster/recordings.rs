@@ -62,6 +62,7 @@ fn early_state(members: &[(&str, SocketAddr)]) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn replayed_response_of_former_member_does_not_revive_old_events() {
     let encrypt = format!("-encrypt={}", Key::new(&KEY).unwrap().to_base64());
     for kind in [Serfling, Reference] {

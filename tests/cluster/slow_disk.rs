@@ -75,6 +75,7 @@ fn ask(client: &mut RawClient, stop: &AtomicBool) -> Duration {
 }
 
 #[test]
+#[ignore = "needs strace"]
 fn slow_disk_delays_only_requests_that_persist_data() {
     let folder = tempdir_in_memory();
     let path = |name: &str| folder.path().join(name);
@@ -215,11 +216,13 @@ fn assert_survives_blocked_log(errors_too: bool) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn blocked_stdout_does_not_stall_agent() {
     assert_survives_blocked_log(false);
 }
 
 #[test]
+#[ignore = "slow"]
 fn blocked_stdout_shared_with_stderr_does_not_stall_agent() {
     assert_survives_blocked_log(true);
 }

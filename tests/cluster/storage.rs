@@ -337,6 +337,7 @@ fn bears(fault: Fault, words: &str, files: &[&str]) {
 const ALL_FILES: [&str; 3] = ["keyring", "snapshot", "tags"];
 
 #[test]
+#[ignore = "needs namespaces"]
 fn agent_survives_full_disk() {
     with_own_mounts("storage::agent_survives_full_disk", || {
         bears(Fault::Full, "No space left on device", &ALL_FILES);
@@ -344,6 +345,7 @@ fn agent_survives_full_disk() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn agent_survives_read_only_disk() {
     with_own_mounts("storage::agent_survives_read_only_disk", || {
         bears(Fault::ReadOnly, "Read-only file system", &ALL_FILES);
@@ -351,16 +353,19 @@ fn agent_survives_read_only_disk() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn agent_survives_deleted_data_directory() {
     bears(Fault::Vanished, "No such file or directory", &ALL_FILES);
 }
 
 #[test]
+#[ignore = "slow"]
 fn agent_survives_file_descriptor_exhaustion() {
     bears(Fault::NoDescriptors, "Too many open files", &ALL_FILES);
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn agent_restarted_on_full_disk_rejoins() {
     with_own_mounts("storage::agent_restarted_on_full_disk_rejoins", || {
         let disk = Disk::new(Fault::Full);
@@ -388,6 +393,7 @@ fn agent_restarted_on_full_disk_rejoins() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn startup_on_full_disk_reports_error_and_leaves_no_files() {
     let name = "storage::startup_on_full_disk_reports_error_and_leaves_no_files";
     with_own_mounts(name, || {

@@ -255,6 +255,7 @@ fn view(kind: Kind, rpc_port: u16) -> String {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn rolling_replacement_and_rollback_under_load() {
     let there_and_back = [
         (Kind::Reference, Kind::Serfling),

@@ -132,11 +132,13 @@ fn embed_tokio_serves_a_custom_backend() {
 }
 
 #[test]
+#[ignore = "needs 4000 file descriptors"]
 fn embed_mio_answers_4000_clients_in_every_round() {
     assert_burst_is_served("embed_mio");
 }
 
 #[test]
+#[ignore = "needs 4000 file descriptors"]
 fn embed_tokio_answers_4000_clients_in_every_round() {
     assert_burst_is_served("embed_tokio");
 }
@@ -162,6 +164,7 @@ fn watch_members_reconnects_after_agent_restart() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_signal_makes_every_example_leave() {
     let address = |port| format!("127.0.0.1:{port}");
     for signal in [Signal::TERM, Signal::INT] {

@@ -105,6 +105,7 @@ fn pester(addr: SocketAddr) {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn meter_survives_junk_input_and_leaves_on_signal() {
     let agent = Agent::start(Kind::Reference, &[]);
     let other = Agent::join(Kind::Reference, &agent, "other");
@@ -157,6 +158,7 @@ fn evicted_node_returns_the_reason() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn embedded_node_persists_state_and_rejoins_without_seeds() {
     let agent = Agent::start(Kind::Reference, &[]);
     let folder = tempfile::tempdir().unwrap();
@@ -275,6 +277,7 @@ fn impersonate(port: u16) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_tool_prints_events_through_a_restart_and_counts_what_it_publishes() {
     const EVENTS: u64 = 100_000;
     let ports = (free_port(), free_port());

@@ -37,6 +37,7 @@ fn check(address: &str, commands: &[(&str, bool, &str)]) {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn every_command_returns_and_no_answer_is_lost() {
     let (mut sensors, address) = Apart::serve("embed_sensors");
     let count = |words: &str| serf(&address, words).0.lines().count();
@@ -112,6 +113,7 @@ fn every_command_returns_and_no_answer_is_lost() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn monitor_shows_events_until_the_application_exits() {
     let (mut sensors, address) = Apart::serve("embed_sensors");
     let mut command = Command::new(needs::program("serf"));
@@ -142,6 +144,7 @@ fn monitor_shows_events_until_the_application_exits() {
 
 /// The backend rejects every operation except leave.
 #[test]
+#[ignore = "needs serf"]
 fn every_rejected_command_returns() {
     let (mut host, address) = Apart::serve("embed_mio");
     check(

@@ -30,6 +30,7 @@ fn results(text: &str) -> Vec<&str> {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn guide_deploys_exactly_once_to_every_node() {
     let (namespace, directory) = (Namespace::new(), tempfile::tempdir().unwrap());
     let read = |name: &str| std::fs::read_to_string(directory.path().join(name)).unwrap();

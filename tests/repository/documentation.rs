@@ -166,6 +166,7 @@ fn tests_cited_by_security_claims_exist() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn three_node_tutorial_works_in_every_shell() {
     // Extend the timeouts. On a busy machine, a reader would simply repeat the command.
     let block = section_blocks(README, "Try a three-node cluster").concat();
@@ -216,6 +217,7 @@ fn run_three_node_tutorial((program, flags): (&str, &str), block: &str) {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn three_node_tutorial_fails_fast_without_the_binary() {
     let (namespace, dir) = (Namespace::new(), tempfile::tempdir().unwrap());
     let block = section_blocks(README, "Try a three-node cluster")[0];
@@ -231,6 +233,7 @@ fn three_node_tutorial_fails_fast_without_the_binary() {
 }
 
 #[test]
+#[ignore = "needs namespaces"]
 fn readme_quick_start_works() {
     // `tests/task quick-start` runs the first two blocks.
     let readme_blocks: Vec<_> = shell_blocks(README).map(str::trim).collect();
@@ -277,6 +280,7 @@ fn readme_quick_start_works() {
 /// The two machines are simulated by two addresses on one host, and the service is started as its unit would start it. The block
 /// writes to a private `/etc`.
 #[test]
+#[ignore = "needs namespaces"]
 fn readme_two_machine_setup_forms_a_cluster() {
     with_own_mounts(
         "documentation::readme_two_machine_setup_forms_a_cluster",
@@ -316,6 +320,7 @@ fn readme_two_machine_setup_forms_a_cluster() {
 
 /// The block writes to a private `/etc`.
 #[test]
+#[ignore = "needs dig"]
 fn dns_guide_resolves_member_name() {
     for program in ["dig", "dnsmasq", "ping"] {
         needs::program(program);
@@ -363,6 +368,7 @@ sudo() { \"$@\"; }
 
 /// Runs the blocks that need only a cluster, and checks each for a piece of expected output.
 #[test]
+#[ignore = "needs curl"]
 fn http_bench_and_upgrade_examples_work() {
     needs::program("curl");
     let requests = section_blocks(include_str!("../../docs/http.md"), "Examples")[0];
@@ -443,6 +449,7 @@ serfling members -status=failed -wait=1 -timeout=60s
 ";
 
 #[test]
+#[ignore = "needs namespaces"]
 fn every_help_example_works() {
     for command in serfling::cli::commands() {
         for (line, _) in command.examples() {

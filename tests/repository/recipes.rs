@@ -52,6 +52,7 @@ fn start_balancer(
 }
 
 #[test]
+#[ignore = "needs awk"]
 fn load_balancer_drops_a_server_that_left_while_its_agent_was_stopped() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name);
@@ -75,6 +76,7 @@ fn load_balancer_drops_a_server_that_left_while_its_agent_was_stopped() {
 }
 
 #[test]
+#[ignore = "needs awk, serf"]
 fn load_balancer_lists_exactly_the_live_servers() {
     for (kind, format) in [
         (Kind::Serfling, "haproxy"),
@@ -136,6 +138,7 @@ fn load_balancer_lists_exactly_the_live_servers() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn router_dispatches_to_handler_named_after_event() {
     for kind in Kind::BOTH {
         let dir = tempfile::tempdir().unwrap();

@@ -70,6 +70,7 @@ fn every_packaged_file_exists() {
 
 /// The release page renders every line break, so paragraphs must be unwrapped.
 #[test]
+#[ignore = "needs awk, bash"]
 fn release_notes_have_one_line_per_paragraph() {
     let (_, rest) = SCRIPT.split_once("\nnotes() {\n").unwrap();
     let (notes, _) = rest.split_once("\n}\n").unwrap();

@@ -458,6 +458,7 @@ fn query(name: &str, more: &[(&str, Value)]) -> Option<Value> {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn command_responses_match_serf() {
     let mut members = Script::after_handshake();
     members.call("members", None);
@@ -594,6 +595,7 @@ fn command_responses_match_serf() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn handshake_and_auth_ordering_matches_serf() {
     let version = |version: i64| Some(map([("Version", version.into())]));
     let auth = |key: &str| Some(map([("AuthKey", key.into())]));
@@ -653,6 +655,7 @@ fn handshake_and_auth_ordering_matches_serf() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn alternative_request_encodings_match_serf() {
     let scripts = [
         (
@@ -713,6 +716,7 @@ fn alternative_request_encodings_match_serf() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn streams_monitors_and_queries_match_serf() {
     let stream = |filter: &str| Some(map([("Type", filter.into())]));
     let mut events = Script::after_handshake();
@@ -837,6 +841,7 @@ fn streams_monitors_and_queries_match_serf() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn key_commands_match_serf_with_encryption() {
     let mut script = Script::after_handshake();
     let (one, two) = (
@@ -864,6 +869,7 @@ fn key_commands_match_serf_with_encryption() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn intended_differences_from_serf_hold() {
     let mut anchored = Script::after_handshake();
     anchored

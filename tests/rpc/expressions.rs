@@ -190,6 +190,7 @@ fn line_of(expression: &str, answer: &Answer) -> String {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn regex_table_matches_serf() {
     let (texts, cases) = table();
     assert!(cases.len() >= 60 && texts.len() >= 8);
@@ -225,6 +226,7 @@ fn regex_table_matches_serf() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn random_regexes_match_serf() {
     let texts = table().0;
     let count = std::env::var("MADE_UP")

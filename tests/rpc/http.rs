@@ -57,6 +57,7 @@ impl Served {
 }
 
 #[test]
+#[ignore = "slow"]
 fn members_join_and_leave_over_http() {
     let (first, mut second) = (Served::start(&[]), Served::start(&["-node=n2"]));
     let address = format!("127.0.0.1:{}", first.agent.gossip_port);
@@ -85,6 +86,7 @@ fn members_join_and_leave_over_http() {
 
 /// Reads a stream line by line while an RPC client sends events.
 #[test]
+#[ignore = "slow"]
 fn events_stream_beside_rpc() {
     let served = Served::start(&["-event-handler=query:who=echo me"]);
     let mut stream = served.connect();

@@ -37,6 +37,7 @@ fn watched(lines: &Path, list: &str) -> Vec<Value> {
 
 /// A blocking query returns promptly on every change, even if changes occur faster than the client polls, and blocks otherwise.
 #[test]
+#[ignore = "needs Python client libraries"]
 fn py_consul_watches_lists() {
     const LISTS: [&str; 3] = ["members", "coordinates", "targets"];
     const CHANGES: usize = 30;
@@ -111,6 +112,7 @@ const BROWSER: [&str; 4] = [
 
 /// The status page works with the documented configurations, with or without an auth token.
 #[test]
+#[ignore = "needs nginx"]
 fn status_page_works_behind_nginx() {
     for key in [None, Some("agent's")] {
         page_works_behind_nginx(key);
@@ -216,6 +218,7 @@ fn on_machines(test: &str, programs: &[&str], script: &str) {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn etcd_finds_its_members() {
     let (_, recipe) = DNS.split_once("\n## Use with etcd\n").unwrap();
     let recipe = block(recipe, "```sh\n");
@@ -236,6 +239,7 @@ fn etcd_finds_its_members() {
 }
 
 #[test]
+#[ignore = "needs busybox"]
 fn busybox_finds_a_member_and_sends_an_event() {
     let (_, wget) = HTTP.split_once("`wget -").unwrap();
     let (wget, _) = wget.split_once('`').unwrap();

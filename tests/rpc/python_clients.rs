@@ -56,18 +56,21 @@ fn same_with_both(
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn serfclient_results_match_serf() {
     let seen = same_with_both("serfclient_calls.py", &[], None, &[]);
     assert_eq!(seen["records"].as_array().unwrap().len(), 3, "{seen}");
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn asyncserf_results_match_serf() {
     let seen = same_with_both("asyncserf_calls.py", &[], None, &[]);
     assert_eq!(seen["records"].as_array().unwrap().len(), 3, "{seen}");
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn asyncserf_authenticates() {
     same_with_both(
         "asyncserf_calls.py",
@@ -78,6 +81,7 @@ fn asyncserf_authenticates() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn asyncserf_lists_keys() {
     let seen = same_with_both(
         "asyncserf_calls.py",

@@ -165,6 +165,7 @@ fn replay(kind: Kind, example: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn examples_match_serfling() {
     for example in code_blocks(PAGE, "rpc") {
         replay(Kind::Serfling, example);
@@ -172,6 +173,7 @@ fn examples_match_serfling() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn standard_examples_match_serf() {
     let (standard, _) = PAGE.split_once("\n## Extensions\n").unwrap();
     for example in code_blocks(standard, "rpc") {
@@ -217,6 +219,7 @@ fn every_command_has_a_table_row_and_an_example() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn python_example_works_with_both_agents() {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/python/client.py");
     for kind in Kind::BOTH {

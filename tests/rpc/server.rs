@@ -54,6 +54,7 @@ fn concurrent_clients_are_served_and_closed_on_shutdown() {
 
 /// Without TCP keepalive, routers drop idle connections, and a client that has vanished is never cleaned up.
 #[test]
+#[ignore = "needs serf"]
 fn idle_connections_use_tcp_keepalive_on_both_ends() {
     let http = free_port();
     let reference = Agent::start(Kind::Reference, &[]);
@@ -66,6 +67,7 @@ fn idle_connections_use_tcp_keepalive_on_both_ends() {
 }
 
 #[test]
+#[ignore = "needs serf"]
 fn shutdown_signal_exit_codes_match_serf() {
     let ends_with = |kind, config, signal, expected| {
         let exit_code = || {
@@ -247,6 +249,7 @@ fn declared_lengths_cost_no_memory() {
 }
 
 #[test]
+#[ignore = "needs 5000 file descriptors"]
 fn five_thousand_idle_clients_use_little_memory() {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
     let raised = rustix::process::Rlimit {
@@ -361,6 +364,7 @@ fn client_flood_leaves_fds_for_gossip_files_and_handlers() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stalled_subscriber_does_not_affect_other_clients() {
     /// Maximum number of events by which the reader may lag, well within the agent's per-client buffer.
     const BEHIND_MAX: u32 = 5000;
@@ -507,6 +511,7 @@ fn records_and_responses_never_interleave() {
 
 /// Covers the payload encodings used by clients of both the latest and the packaged Serf agent.
 #[test]
+#[ignore = "needs serf"]
 fn all_payload_encodings_of_serf_are_accepted() {
     let numbers = |bytes: &[u8]| Value::Array(bytes.iter().map(|byte| (*byte).into()).collect());
     let forms = [

@@ -62,6 +62,7 @@ fn pipeline(world: &mut World, node: usize, name: &str, count: usize) {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn saturated_sender_reaches_the_ceiling_and_loses_no_events_of_any_sender() {
     for (seed, count, ceiling) in [(1, 5, 10_000), (2, 20, 2_000)] {
         let mut world = settled(seed, count);
@@ -81,6 +82,7 @@ fn saturated_sender_reaches_the_ceiling_and_loses_no_events_of_any_sender() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn graceful_leave_delivers_all_accepted_events() {
     let mut world = settled(3, 5);
     let accepted = saturate(&mut world, 0, "last");
@@ -129,6 +131,7 @@ fn member_sends_events_while_it_joins_a_further_address() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn pipelining_clients_do_not_starve_another_client() {
     let mut world = settled(7, 20);
     pipeline(&mut world, 0, "first", 8000);
@@ -143,6 +146,7 @@ fn pipelining_clients_do_not_starve_another_client() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn query_overload_is_rejected_and_every_accepted_query_is_acknowledged() {
     // Five nodes sustain 1,500 queries per second; twenty do not.
     for (seed, count, expected) in [(8, 5, 1500..=1500), (9, 20, 1000..=1200)] {

@@ -23,6 +23,7 @@ fn send(world: &mut World, name: &str) {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn each_event_of_a_burst_reaches_all_nodes_in_one_hop() {
     let mut world = settled(81);
     let before = world.packets;
@@ -39,6 +40,7 @@ fn each_event_of_a_burst_reaches_all_nodes_in_one_hop() {
 
 /// Each event is the latest one, so no later event reveals the loss.
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn lost_direct_send_is_repaired_within_a_second() {
     let mut world = settled(82);
     world.network.loss = 0.1;

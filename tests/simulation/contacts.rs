@@ -28,6 +28,7 @@ fn addr(node: usize) -> String {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn passive_seed_is_rejoined_after_restart() {
     for (seed, leaves, moves) in [
         (1, false, false),
@@ -61,6 +62,7 @@ fn passive_seed_is_rejoined_after_restart() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn cluster_started_partitioned_converges_after_healing() {
     let seeds = [addr(0), addr(2)];
     let seeds: Vec<&str> = seeds.iter().map(String::as_str).collect();
@@ -79,6 +81,7 @@ fn cluster_started_partitioned_converges_after_healing() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn partition_longer_than_every_timeout_heals() {
     let mut world = World::new(5);
     for node in 0..12 {
@@ -97,6 +100,7 @@ fn partition_longer_than_every_timeout_heals() {
 
 /// Asymmetric partitions must not make a node mistake part of its cluster for a different cluster.
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn cluster_recovers_from_asymmetric_partition() {
     for seed in 1..4 {
         let mut world = World::new(seed);
@@ -118,6 +122,7 @@ fn cluster_recovers_from_asymmetric_partition() {
 
 /// The seed is either a name that resolves to several nodes or the address of a load balancer in front of them.
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn seed_may_resolve_to_several_nodes() {
     let balancer = addr(99);
     for (seeds, balanced) in [("host-0-1-2-3", false), (&*balancer, true)] {
@@ -147,6 +152,7 @@ fn seed_may_resolve_to_several_nodes() {
 
 /// An idle cluster sends almost nothing beyond memberlist's rate of probes and push/pulls.
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn idle_cluster_sends_only_probes_and_push_pulls() {
     for (count, between_push_pulls) in [(5, 30), (50, 60)] {
         let mut world = World::new(9);
@@ -167,6 +173,7 @@ fn idle_cluster_sends_only_probes_and_push_pulls() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn hundred_nodes_started_together_converge() {
     for apart in [0, 30] {
         let mut world = World::new(6);
@@ -217,6 +224,7 @@ fn assert_apart(world: &World) {
 
 /// A member's address is reassigned before its failure is detected, while broadcasts are still being sent to that address.
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn gossip_to_reused_address_does_not_merge_clusters() {
     for seed in 1..9 {
         let mut world = two_clusters(seed);
@@ -301,6 +309,7 @@ fn node_without_snapshot_rejoins_members_that_ping_it() {
 
 /// A rejoining node is suspended at an arbitrary point. By the time it reads the responses, every address has been reassigned.
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn stale_responses_after_suspension_do_not_merge_clusters() {
     let mut merged = Vec::new();
     for has_key in [false, true] {
@@ -332,6 +341,7 @@ fn stale_responses_after_suspension_do_not_merge_clusters() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn node_suspended_during_rejoin_finds_its_cluster() {
     for millis in 0..16 {
         let mut world = World::new(millis);
@@ -348,6 +358,7 @@ fn node_suspended_during_rejoin_finds_its_cluster() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn clusters_that_swap_addresses_stay_separate() {
     for seed in 1..4 {
         let mut world = two_clusters(seed);

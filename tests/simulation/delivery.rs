@@ -158,6 +158,7 @@ impl Scenario {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn long_burst_arrives_in_order_despite_loss_and_reordering() {
     for loss in [0.0, 0.1] {
         let mut scenario = Scenario::new(1, 4);
@@ -181,6 +182,7 @@ fn small_event_does_not_overtake_a_large_one() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn both_sides_of_a_partition_catch_up() {
     let mut scenario = Scenario::new(3, 8);
     scenario.send(0);
@@ -194,6 +196,7 @@ fn both_sides_of_a_partition_catch_up() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn paused_node_catches_up() {
     let mut scenario = Scenario::new(4, 3);
     scenario.send(0);
@@ -217,6 +220,7 @@ fn last_event_is_repaired_although_no_later_one_reveals_the_gap() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn node_that_was_down_with_a_snapshot_gets_exactly_what_it_missed() {
     let mut scenario = Scenario::new(6, 3);
     scenario.stream(&[0, 2], 10, MILLISECOND);
@@ -266,6 +270,7 @@ fn catch_up_keeps_the_order_between_senders() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn evicted_events_are_reported_and_a_quiet_sender_loses_none() {
     let mut scenario = Scenario::with(8, 4, |config| config.event_history_bytes_max = 20_000);
     scenario.stream(&[0, 1], 1, SECOND);
@@ -315,6 +320,7 @@ fn unrepairable_gap_delays_only_its_sender_and_for_30_seconds() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn node_that_cannot_open_connections_catches_up() {
     let mut scenario = Scenario::with(11, 4, encrypt);
     scenario.world.network.block_connections(0);
@@ -401,6 +407,7 @@ fn leaving_node_hands_over_events_that_no_packet_has_delivered() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn new_node_delivers_no_old_events_whichever_node_it_meets_first() {
     // It joins the cluster, itself, or another new node first.
     for first in [0, 3, 4] {
@@ -441,6 +448,7 @@ fn node_that_joins_a_paused_member_gets_none_of_the_events_in_its_socket_buffer(
 
 /// Every node misses a few direct sends, which gossip or a sync has to repair.
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn loss_in_a_large_cluster_causes_few_syncs() {
     let mut scenario = Scenario::new(22, 100);
     scenario.run(10 * SECOND);
@@ -454,6 +462,7 @@ fn loss_in_a_large_cluster_causes_few_syncs() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn node_that_joins_during_a_stream_gets_a_gapless_suffix() {
     let mut scenario = Scenario::new(16, 3);
     scenario.stream(&[0], 500, MILLISECOND);
@@ -464,6 +473,7 @@ fn node_that_joins_during_a_stream_gets_a_gapless_suffix() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn restart_soon_after_a_join_delivers_no_old_events() {
     for delay in [10, 100, 700] {
         let mut scenario = Scenario::new(17, 2);
@@ -498,6 +508,7 @@ fn cursor_from_a_lagging_member_brings_no_stale_events_after_a_restart() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn replay_fetches_old_events_even_through_a_member_that_lacks_them() {
     let mut scenario = Scenario::new(18, 2);
     scenario.stream(&[0], 600, 10 * MILLISECOND);
@@ -519,6 +530,7 @@ fn replay_fetches_old_events_even_through_a_member_that_lacks_them() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn old_events_cost_no_bytes_in_joins_and_push_pulls() {
     let bytes = [0, 512].map(|events| {
         let mut scenario = Scenario::new(19, 3);
@@ -543,6 +555,7 @@ fn old_events_cost_no_bytes_in_joins_and_push_pulls() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn forgotten_origins_are_not_delivered_again() {
     let mut scenario = Scenario::new(20, 2);
     for _ in 0..1100 {

@@ -105,6 +105,7 @@ fn assert_all_keyrings(world: &World, keys: &[u8]) {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn key_rotation_causes_no_failures() {
     let mut world = cluster(1);
     retry_key_operation(&mut world, 0, &install(2), COUNT);
@@ -155,6 +156,7 @@ fn assert_stays_isolated(world: &mut World, outcast: usize) {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn node_partitioned_during_rotation_needs_new_key_to_rejoin() {
     let mut world = cluster(4);
     world.network.put(6, 2);

@@ -85,6 +85,7 @@ fn blamed(world: &mut World, node: usize, after: usize) -> bool {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn hundred_nodes_join_deliver_events_and_detect_failures() {
     let mut world = cluster(1, 100);
     // An event reaches every node once.
@@ -110,6 +111,7 @@ fn hundred_nodes_join_deliver_events_and_detect_failures() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn simulation_is_deterministic_per_seed() {
     let run = |seed| {
         let mut world = cluster(seed, 20);
@@ -122,6 +124,7 @@ fn simulation_is_deterministic_per_seed() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn no_false_failures_at_5_percent_loss() {
     let mut world = cluster(2, 30);
     world.network.loss = 0.05;
@@ -136,6 +139,7 @@ fn no_false_failures_at_5_percent_loss() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn pruned_node_is_not_resurrected() {
     let mut world = cluster(8, 10);
     world.kill(9);
@@ -159,6 +163,7 @@ fn pruned_node_is_not_resurrected() {
 
 /// Operators may prune a node first and shut it down afterwards.
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn pruned_running_node_is_never_reported_failed() {
     let mut world = cluster(8, 10);
     // A join intent that is still in flight would be concurrent with the prune, and win.
@@ -202,6 +207,7 @@ fn resumed_node_reports_no_failures_and_catches_up() {
 
 /// Covers partitions of one to ten minutes, with both even and uneven splits.
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn healed_partition_converges_within_the_reconnect_interval() {
     for (seed, count, apart, minutes) in [(6, 40, 20, 1), (7, 20, 3, 10), (8, 12, 6, 2)] {
         let mut world = cluster(seed, count);
@@ -217,6 +223,7 @@ fn healed_partition_converges_within_the_reconnect_interval() {
 
 /// A node sends its own events immediately, even if it has just gossiped.
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn event_latency_stays_low_under_load() {
     // In the largest cluster most nodes have not probed each other yet.
     for (count, rates, median, most) in [
@@ -256,6 +263,7 @@ fn event_latency_stays_low_under_load() {
 /// All packets that carry an event may be lost. Later events reveal the gap, which is repaired before the next periodic
 /// push/pull.
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn lost_events_are_repaired_within_seconds() {
     for (seed, count) in [(51, 2), (53, 3), (54, 10)] {
         let mut world = cluster(seed, count);

@@ -17,6 +17,7 @@ fn push_pulls(world: &World) -> u64 {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn joining_node_is_known_and_identified_everywhere_within_a_few_round_trips() {
     let mut world = cluster(1, 60);
     world.run(30 * SECOND);
@@ -29,6 +30,7 @@ fn joining_node_is_known_and_identified_everywhere_within_a_few_round_trips() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn simultaneous_joins_converge_within_seconds() {
     for (loss, limit) in [(0.0, 4), (0.1, 12)] {
         let mut world = World::new(2);
@@ -44,6 +46,7 @@ fn simultaneous_joins_converge_within_seconds() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn idle_cluster_skips_nine_of_ten_push_pulls() {
     let mut world = cluster(3, 10);
     world.with(0, |serf, now| {
@@ -57,6 +60,7 @@ fn idle_cluster_skips_nine_of_ten_push_pulls() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn digest_repairs_an_update_that_gossip_missed() {
     for seed in 4..8 {
         let mut world = cluster(seed, 20);
@@ -73,6 +77,7 @@ fn digest_repairs_an_update_that_gossip_missed() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn node_that_returns_from_isolation_causes_no_false_failure_reports() {
     for (seed, seconds) in [(9, 30), (10, 45), (11, 60), (12, 75)] {
         let count = 40;

@@ -38,6 +38,7 @@ fn tell(world: &mut World, node: usize, name: &str) {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn nothing_is_lost_when_clusters_merge() {
     for (seed, sizes) in (0..).zip([[1, 1], [1, 4], [4, 1], [5, 6], [5, 6]]) {
         let mut world = World::new(seed);

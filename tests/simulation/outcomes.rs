@@ -78,6 +78,7 @@ fn deliveries(world: &World, node: usize, id: QueryId) -> usize {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn every_outcome_arrives_and_handlers_run_once_at_30_percent_loss() {
     const NODES: usize = 20;
     const QUERIES: usize = 10;

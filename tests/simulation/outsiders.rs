@@ -18,6 +18,7 @@ fn tell(world: &mut World, node: usize, message: &Message<'_>) {
 /// The member learns of the claim and refutes it. Pruning is not covered: it is a command rather than a claim, and Serf
 /// operators apply it to running members.
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn live_member_refutes_forged_claims() {
     let mut leave = Vec::new();
     LeaveMessage {
@@ -60,6 +61,7 @@ fn live_member_refutes_forged_claims() {
 /// A member behind NAT sends from an address that no member advertises. An attacker can also capture pings and replay them to a
 /// different node.
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn misdirected_pings_do_not_suppress_events() {
     const EVENTS: u64 = 20;
     for (name, from) in [("n2", 2), ("n7", 2), ("n7", 7), ("", OUTSIDER)] {

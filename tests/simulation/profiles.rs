@@ -85,6 +85,7 @@ fn false_failures(count: usize, timing: &Timing, loss: f64, time: Duration) -> u
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn metered_cluster_stays_below_50_mb_a_month_after_events() {
     for count in [5, 20] {
         let mut world = cluster(1, count, &Timing::METERED);
@@ -95,6 +96,7 @@ fn metered_cluster_stays_below_50_mb_a_month_after_events() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn metered_cluster_delivers_events_immediately() {
     let mut world = cluster(1, 20, &Timing::METERED);
     world.with(3, |serf, now| {
@@ -105,6 +107,7 @@ fn metered_cluster_delivers_events_immediately() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn crash_is_detected_within_the_time_of_the_profile() {
     for (timing, limit) in [(Timing::METERED, 240 * SECOND), (Timing::FAST, SECOND)] {
         for (seed, count) in [(1, 2), (2, 5), (3, 5), (4, 20)] {
@@ -115,6 +118,7 @@ fn crash_is_detected_within_the_time_of_the_profile() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn fast_cluster_reports_no_failure_at_5_percent_loss() {
     assert_eq!(false_failures(5, &Timing::FAST, 0.05, 120 * SECOND), 0);
 }

@@ -9,6 +9,7 @@ use super::{SECOND, cluster, failures, heard};
 
 /// A node is unreachable for two seconds. By the time it is back, gossip has stopped retransmitting the event.
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn event_missed_during_short_outage_arrives_soon_after() {
     for (seed, count) in [(51, 2), (52, 3), (53, 5), (54, 20), (55, 5), (56, 5)] {
         let mut world = cluster(seed, count);
@@ -33,6 +34,7 @@ fn event_missed_during_short_outage_arrives_soon_after() {
 
 /// The node can send packets and join over TCP, but cannot receive packets or inbound connections.
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn a_node_that_can_only_send_does_not_flap() {
     for seed in 61..64 {
         let mut world = cluster(seed, 4);

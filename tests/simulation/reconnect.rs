@@ -42,6 +42,7 @@ fn assert_separate(world: &World) {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn reassigned_seed_address_does_not_merge_clusters() {
     let seed_addr = World::addr(0).to_string();
     for (rng_seed, graceful) in [(1, true), (2, false), (3, true), (4, false)] {
@@ -66,6 +67,7 @@ fn reassigned_seed_address_does_not_merge_clusters() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn seed_name_switched_to_another_cluster_does_not_merge_them() {
     for shared_key in [false, true] {
         let mut world = World::new(1);
@@ -89,6 +91,7 @@ fn seed_name_switched_to_another_cluster_does_not_merge_them() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn seed_that_joined_this_node_first_counts_as_reached() {
     let seeds = [0, 3].map(|node| World::addr(node).to_string());
     let mut world = World::new(1);
@@ -131,6 +134,7 @@ fn long_run_rate(world: &mut World, counter: impl Fn(&World) -> u64) -> f64 {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn nonexistent_seed_names_cost_one_lookup_per_interval() {
     let mut world = World::new(1);
     let seeds = ["host-0", "a", "b", "c", "d", "e", "f", "g"];
@@ -140,6 +144,7 @@ fn nonexistent_seed_names_cost_one_lookup_per_interval() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn departed_members_cost_about_one_ping_per_interval() {
     for (survivors, limit) in [(1, 7.0), (3, 21.0), (20, 30.0)] {
         let mut world = super::cluster(1, survivors + 20);
@@ -153,6 +158,7 @@ fn departed_members_cost_about_one_ping_per_interval() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn dead_seed_costs_one_attempt_per_interval_of_the_profile() {
     let seeds = [0, 99].map(|node| World::addr(node).to_string());
     for (timing, expected) in [(Timing::LAN, 0.9..1.3), (Timing::WAN, 0.45..0.65)] {
@@ -166,6 +172,7 @@ fn dead_seed_costs_one_attempt_per_interval_of_the_profile() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn partition_heals_in_a_fraction_of_its_duration() {
     for (nodes, isolated) in [(2, 1), (3, 1), (6, 3), (16, 1), (16, 8)] {
         for (duration, limit) in [(20, 8), (60, 15), (600, 40)] {
@@ -184,6 +191,7 @@ fn partition_heals_in_a_fraction_of_its_duration() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn restarted_node_reconnects_immediately_after_a_long_absence() {
     let mut world = World::new(1);
     world.start_from_disks(5);
@@ -211,6 +219,7 @@ fn snapshot_members_past_reconnect_timeout_stay_forgotten_after_a_restart() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn address_change_is_reported_as_a_departure_and_a_join() {
     use MemberEventKind::{Failed, Join, Leave};
     for (graceful, departure) in [(false, Failed), (true, Leave)] {

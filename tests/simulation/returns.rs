@@ -34,6 +34,7 @@ fn clocks(world: &World, node: usize) -> [u64; 2] {
 /// Each node first joins one peer, then reconnects to the remaining members in its snapshot. Some nodes start before their peers
 /// are up. Clock values learned from peers survive the restart.
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn full_restart_converges_in_ten_seconds_with_monotonic_clocks() {
     for seed in 20..24 {
         let mut world = World::new(seed);
@@ -70,6 +71,7 @@ fn full_restart_converges_in_ten_seconds_with_monotonic_clocks() {
 
 /// Each half first re-forms from its snapshots, and keeps trying to reconnect to the other half.
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn partitioned_halves_reconnect_after_full_outage() {
     let mut world = cluster(8);
     let half = COUNT / 2;
@@ -86,6 +88,7 @@ fn partitioned_halves_reconnect_after_full_outage() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn left_node_rejoins_at_new_address() {
     let mut world = cluster(4);
     for with_snapshot in [true, false] {
@@ -110,6 +113,7 @@ fn left_node_rejoins_at_new_address() {
 
 /// Its peers still have the old address. They ping both addresses and keep the one that responds.
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn a_node_that_moves_is_believed_within_three_seconds() {
     for seed in 5..8 {
         let mut world = World::new(seed);
@@ -146,6 +150,7 @@ fn address_change_in_two_node_cluster_keeps_the_name() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn event_is_not_redelivered_after_restart() {
     let mut world = cluster(6);
     let tell = |world: &mut World, node, name| {

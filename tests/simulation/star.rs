@@ -27,6 +27,7 @@ fn star(seed: u64, count: usize) -> World {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn unreachable_spokes_are_not_reported_failed() {
     for seed in 71..74 {
         let count = 8;
@@ -41,6 +42,7 @@ fn unreachable_spokes_are_not_reported_failed() {
 
 /// A flapping member is readmitted only after it responds, which a spoke cannot do directly.
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn flapping_spoke_is_readmitted() {
     for seed in 81..84 {
         let mut world = star(seed, 4);
@@ -59,6 +61,7 @@ fn flapping_spoke_is_readmitted() {
 
 /// The hub relays the spokes' messages and responses.
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn events_and_queries_reach_all_spokes() {
     for (seed, count) in [(75, 5), (76, 6), (77, 7), (78, 8), (79, 51)] {
         let mut world = star(seed, count);
@@ -102,6 +105,7 @@ fn refuted(world: &World, node: usize) -> u64 {
 
 /// After a failed probe of a node that has never responded, the other such nodes are checked too.
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn early_failure_does_not_make_other_spokes_suspect() {
     let count = 10;
     for seed in 91..96 {
@@ -114,6 +118,7 @@ fn early_failure_does_not_make_other_spokes_suspect() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn spoke_address_change_is_accepted() {
     for seed in 101..106 {
         let mut world = star(seed, 6);
@@ -130,6 +135,7 @@ fn spoke_address_change_is_accepted() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn pruned_spoke_can_rejoin() {
     for seed in 111..116 {
         let mut world = star(seed, 6);
@@ -150,6 +156,7 @@ fn pruned_spoke_can_rejoin() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn name_conflict_evicts_the_later_spoke() {
     for seed in 121..126 {
         let count = 6;

@@ -13,6 +13,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 const FAILED: usize = 3;
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn failure_cause_is_reported_by_all_members_for_hours() {
     type Make = fn(&mut World);
     let cases: [(Make, &str); 2] = [

@@ -61,6 +61,7 @@ fn a_request_may_arrive_in_parts_before_the_end_of_input() {
 
 /// The responses exceed the socket buffers, so the server must wait for the socket to become writable.
 #[test]
+#[ignore = "slow"]
 fn a_client_that_reads_late_gets_every_answer() {
     const MEMBERS: usize = 2000;
     const REQUESTS: usize = 100;

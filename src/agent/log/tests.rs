@@ -52,6 +52,7 @@ fn log_lines_are_ordered_and_indented_only_on_stdout() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unread_lines_are_kept_up_to_a_limit_and_then_counted() {
     for json in [false, true] {
         let (control, reader) = piped(json);

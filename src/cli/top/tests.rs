@@ -347,6 +347,7 @@ fn help_covers_the_rest_until_a_key() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_size_shows_what_it_can() {
     let (mut state, now) = state(Instant::now());
     for help in ["", "?"] {

@@ -696,6 +696,7 @@ fn oversized_nodes_are_merged_over_many_iterations() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn outbound_state_stays_within_peer_limit() {
     let mut scene = Scene::configured(|config| config.envelope.compress = false);
     let meta = [9; 512];

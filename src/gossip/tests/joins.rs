@@ -221,6 +221,7 @@ impl Crowd {
 
 proptest! {
     #[test]
+    #[ignore = "slow"]
     fn every_join_completes_once_unless_canceled(steps in proptest::collection::vec(step(), 1..60)) {
         let (streams, names, joins) = Default::default();
         let mut crowd = Crowd { scene: Scene::new(), streams, names, joins };

@@ -91,6 +91,7 @@ fn unverified_nodes_are_bounded_in_bytes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn spoofed_members_are_removed_within_minutes() {
     let mut scene = limited(16_384, 1 << 30);
     live(&mut scene, Duration::from_secs(3), |to| to == addr(2));

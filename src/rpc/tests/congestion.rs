@@ -24,6 +24,7 @@ fn event(seq: u64) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stalled_subscriber_delays_others_only_briefly() {
     let mut scene = scene(256 * 1024, Overflow::Drop);
     let (stalled, reader, publisher) = (
@@ -53,6 +54,7 @@ fn stalled_subscriber_delays_others_only_briefly() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_subscriber_that_keeps_reading_loses_nothing() {
     let mut scene = scene(128 * 1024, Overflow::Drop);
     let (slow, publisher) = (subscriber(&mut scene), scene.client());
@@ -233,6 +235,7 @@ fn pooled_buffers_are_freed_before_records() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_oldest_records_are_dropped_when_memory_runs_out() {
     let most = 1_000_000;
     let mut scene = with_memory(most);

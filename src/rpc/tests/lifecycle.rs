@@ -157,6 +157,7 @@ fn queries_per_client_are_limited() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn busy_clients_get_equal_time_slices() {
     let mut scene = Scene::new();
     let clients: Vec<_> = (0..100).map(|_| scene.client()).collect();

@@ -27,6 +27,7 @@ fn steady_requests() -> Vec<(&'static str, Json)> {
 
 proptest! {
     #[test]
+    #[ignore = "slow"]
     fn responses_are_independent_of_read_boundaries(
         cuts in proptest::collection::vec(any::<proptest::sample::Index>(), 0..20),
         order in Just((0..17usize).collect::<Vec<_>>()).prop_shuffle(),

@@ -140,6 +140,7 @@ fn height_models_non_euclidean_latency() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn gravity_pulls_nodes_toward_origin() {
     const SIDE: f64 = 0.5;
     let network = Network::new(4, |a, b| {

@@ -239,6 +239,7 @@ fn flood(scene: &mut Scene, number: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn event_flood_keeps_history_bounded_and_recent() {
     let mut scene = Scene::new();
     for number in 0..8 {

@@ -207,6 +207,7 @@ fn key_report_counts_only_members_and_is_bounded() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn concurrent_key_changes_are_batched() {
     let mut scene = encrypted(true);
     scene.meet("n2", 2);

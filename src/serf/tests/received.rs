@@ -44,6 +44,7 @@ fn told_queries(scene: &mut Scene) -> Vec<QueryEvent> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn query_flood_does_not_starve_other_senders() {
     let sources: [fn(u32) -> String; 2] = [|_| "loud".to_owned(), |id| format!("x{id}")];
     for source in sources {

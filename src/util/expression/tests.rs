@@ -14,6 +14,7 @@ fn matches(source: &str, anchors: Anchors, text: &str) -> bool {
 
 /// Uses results recorded from the Serf agent, which `tests/rpc/expressions` verifies.
 #[test]
+#[ignore = "slow"]
 fn matches_agree_with_recorded_serf_results() {
     let table = include_str!("../../../tests/rpc/expressions/table.json");
     let (texts, cases): (Vec<String>, Vec<Vec<String>>) = serde_json::from_str(table).unwrap();

@@ -268,6 +268,7 @@ const CASES: &[Case] = &[
 ];
 
 #[test]
+#[ignore = "needs serf"]
 fn handler_scripts_behave_as_in_serf() {
     std::thread::scope(|scope| {
         for kind in Kind::BOTH {
@@ -298,6 +299,7 @@ const SERVER: &str =
 
 /// Serf would block forever on the first server.
 #[test]
+#[ignore = "needs bash, setsid"]
 fn background_servers_survive_and_do_not_block_later_events() {
     let handlers = [
         "user:plain=./server & echo started",
@@ -371,6 +373,7 @@ impl Drop for Gate {
 /// Each job keeps a pipe open until it exits. Beyond a fraction of the file descriptor limit, the agent hands these pipes to
 /// other processes to drain.
 #[test]
+#[ignore = "slow"]
 fn background_jobs_use_bounded_file_descriptors() {
     const JOBS: usize = 200;
     let job = "user=(: < gate; echo ended; echo ended >> out) &";

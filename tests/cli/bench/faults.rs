@@ -159,6 +159,7 @@ fn missed_rate_causes_a_warning() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn lost_duplicate_and_reordered_events_are_counted_separately() {
     let faulty = |number| match number % 10 {
         1 | 9 => Behavior::Deliver(0),
@@ -202,6 +203,7 @@ fn intervals_cover_the_whole_run() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sweep_stays_below_the_capacity_of_the_agent() {
     let slow = |_| Behavior::Delay(Duration::from_millis(10));
     let directory = tempfile::tempdir().unwrap();

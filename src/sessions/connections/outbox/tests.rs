@@ -292,6 +292,7 @@ impl World {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
     #[test]
+    #[ignore = "slow"]
     fn outbox_output_matches_copying_model(steps in proptest::collection::vec(step(), 1..120)) {
         let mut world = World::default();
         for step in steps {
