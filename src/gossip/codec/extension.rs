@@ -54,6 +54,8 @@ pub enum RecordType {
     SyncWanted = 22,
     /// In a Serf state: which events without an ID the sender wants in the answer.
     EventsWanted = 23,
+    /// In a Serf state: the events are meant for a Serf agent, and some have had their IDs removed.
+    IdsStripped = 24,
     // Queries.
     /// In a query: the sender wants the outcome on every targeted node.
     OutcomeRequest = 32,

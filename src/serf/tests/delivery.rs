@@ -4,6 +4,7 @@ use super::*;
 use crate::gossip::codec::extension::RecordType;
 use crate::gossip::codec::stream::encode_request;
 use crate::serf::message::records::{push_numbers, read_numbers};
+use crate::serf::message::{StateItem, StateReader};
 
 const LONGER_THAN_ANY_GAP: Duration = Duration::from_secs(31);
 
@@ -33,6 +34,25 @@ fn send_event(scene: &mut Scene) -> [u64; 2] {
     let events = scene.serf.delivery.events_since(0, true);
     let last = events.max_by_key(|event| event.ltime).unwrap();
     read_numbers(last.extensions.get(RecordType::EventId).unwrap()).unwrap()
+}
+
+#[test]
+fn state_for_a_serf_agent_has_events_without_ids_that_serfling_ignores() {
+    let mut sender = Scene::new();
+    send_event(&mut sender);
+    let state = sender.state();
+    let mut reader = StateReader::new(state.clone()).unwrap();
+    let mut events = Vec::new();
+    while !reader.is_done() {
+        if let Some(StateItem::Event(event)) = reader.step().unwrap() {
+            events.push((event.name.into_owned(), event.extensions.is_present()));
+        }
+    }
+    assert_eq!(events, [("own".to_owned(), false)]);
+
+    let mut receiver = Scene::with(|config| config.name = "n3".into());
+    receiver.compare_encoded(false, &state);
+    assert_eq!(delivered(&mut receiver), [0; 0]);
 }
 
 #[test]
