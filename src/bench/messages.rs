@@ -8,10 +8,11 @@ use serde::Serialize;
 use super::plan::{Plan, STAMP_BYTES, Workload};
 use crate::client::{ClientError, Result, decode};
 use crate::util::msgpack::frame::Scanner;
+use crate::util::sort;
 use crate::wire::encode::HEADER_WITHOUT_ERROR;
 use crate::wire::rpc::{
     Command, CoordinateRequest, EventRequest, HandshakeRequest, JoinRequest,
-    MembersFilteredRequest, PROTOCOL_VERSION, Pairs, Payload, QueryRequest, RespondRequest,
+    MembersFilteredRequest, PROTOCOL_VERSION, Payload, QueryRequest, RespondRequest,
     ResponseHeader, TagsRequest, Text, UserEventRecord, push_request,
 };
 
@@ -58,7 +59,7 @@ impl Request {
                 let body = MembersFilteredRequest {
                     name: Text::new(name),
                     status: Text::new(status),
-                    tags: tags.map(|(k, v)| (Text::new(k), Text::new(v))).collect(),
+                    tags: sort::collect(tags.map(|(k, v)| (Text::new(k), Text::new(v)))),
                 };
                 Self::new(Command::MembersFiltered, Some(&body))
             }
@@ -86,7 +87,7 @@ impl Request {
             }
             Workload::Tags => {
                 let body = TagsRequest {
-                    tags: Pairs::from([(name, Text::new("on"))]),
+                    tags: sort::collect([(name, Text::new("on"))]),
                     ..TagsRequest::default()
                 };
                 Self::new(Command::Tags, Some(&body))

@@ -171,7 +171,7 @@ impl Listing<'_> {
                 port: member.port,
                 tags: &member.tags,
                 status: member.status.as_str(),
-                protocol: [("max", max), ("min", min), ("version", version)].into(),
+                protocol: sort::collect([("max", max), ("min", min), ("version", version)]),
                 failure,
             }
         });

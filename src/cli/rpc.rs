@@ -18,6 +18,7 @@ use crate::client::{Client, ClientError, Options, QueryReply};
 use crate::model::{QueryOutcome, QueryRequest};
 use crate::util::lossless;
 use crate::util::secret::Secret;
+use crate::util::sort;
 
 /// Address and auth key of the agent, from the flags or the environment.
 pub(super) fn options(arguments: &Arguments) -> Result<Options> {
@@ -139,10 +140,12 @@ impl QueryReplies {
     /// The acks and responses in Serf's JSON format.
     pub(super) fn to_json(&self) -> serde_json::Value {
         let responses = self.responses.iter();
-        let responses = responses.map(|(from, payload)| (from, String::from_utf8_lossy(payload)));
+        let responses = responses
+            .map(|(from, payload)| (from.clone(), String::from_utf8_lossy(payload).into_owned()));
+        let responses: BTreeMap<String, String> = sort::collect(responses);
         serde_json::json!({
             "Acks": (!self.acks.is_empty()).then(|| self.acks.keys().collect::<Vec<_>>()),
-            "Responses": responses.collect::<BTreeMap<_, _>>(),
+            "Responses": responses,
         })
     }
 

@@ -9,6 +9,7 @@ use super::{
     Client, ClientError, Options, Pending, QueryReply, Result, StreamEvent, Subscription, decode,
 };
 use crate::model::{Coordinate, KeyOperation, KeyReport, Member, QueryRequest};
+use crate::util::sort;
 use crate::wire::rpc::{
     AuthRequest, Bytes, Command, CoordinateRequest, CoordinateResponse, EventRequest,
     ForceLeaveRequest, HandshakeRequest, JoinRequest, JoinResponse, KeyRequest, KeyResponse,
@@ -109,10 +110,13 @@ impl Client {
         self.begin(Command::Stats, NONE, |reply| {
             let sections: StatsResponse<'_> = reply.succeeded()?.body()?;
             let owned = |(key, value): (Text<'_>, Text<'_>)| (key.into_owned(), value.into_owned());
-            let sections = sections
-                .into_iter()
-                .map(|(name, values)| (name.into_owned(), values.into_iter().map(owned).collect()));
-            Ok(sections.collect())
+            let sections = sections.into_iter().map(|(name, values)| {
+                (
+                    name.into_owned(),
+                    sort::collect(values.into_iter().map(owned)),
+                )
+            });
+            Ok(sort::collect(sections))
         })
     }
 
@@ -273,9 +277,7 @@ impl Client {
                 .iter()
                 .map(|node| Text::new(node))
                 .collect(),
-            filter_tags: tags
-                .map(|(tag, regex)| (Text::new(tag), Text::new(regex)))
-                .collect(),
+            filter_tags: sort::collect(tags.map(|(tag, regex)| (Text::new(tag), Text::new(regex)))),
             name: Text::new(&query.name),
             outcomes: query.request_outcomes,
             payload: Payload(query.payload.as_deref().map(Into::into)),
@@ -416,9 +418,7 @@ impl Message {
 
 fn pairs<'a>(pairs: &[(&'a str, &'a str)]) -> Pairs<'a> {
     let pairs = pairs.iter();
-    pairs
-        .map(|(key, value)| (Text::new(key), Text::new(value)))
-        .collect()
+    sort::collect(pairs.map(|(key, value)| (Text::new(key), Text::new(value))))
 }
 
 fn read_nothing(reply: &Message) -> Result<()> {

@@ -96,12 +96,18 @@ impl Client {
 
     /// Sends a request and returns its sequence number.
     pub(super) fn send(&mut self, command: Command, body: Option<&impl Serialize>) -> Result<u64> {
+        let mut request = Vec::new();
+        push_request(&mut request, command, self.next_seq, body);
+        self.send_encoded(command, &request)
+    }
+
+    /// Sends a request that was encoded with the next sequence number.
+    #[inline(never)]
+    fn send_encoded(&mut self, command: Command, request: &[u8]) -> Result<u64> {
         let seq = self.next_seq;
         self.next_seq += 1;
-        let mut request = Vec::new();
-        push_request(&mut request, command, seq, body);
         self.socket.set_write_timeout(Some(self.timeout))?;
-        self.socket.write_all(&request)?;
+        self.socket.write_all(request)?;
         let open = Open {
             unanswered: Some(command),
             is_wanted: true,

@@ -17,6 +17,7 @@ use crate::model::{
 };
 use crate::sessions::{Pause, RequestId, SECTIONS, SessionId, Sessions};
 use crate::util::lossless;
+use crate::util::sort;
 
 /// Length of the encryption key prefix that is shown, in base64 characters.
 const KEY_CHARS_SHOWN: usize = 4;
@@ -151,9 +152,7 @@ pub(super) fn response_to(outcome: &Outcome) -> Response {
             // is enough to tell the keys apart.
             let beginnings = |keys: &[(String, u64)]| -> BTreeMap<String, u64> {
                 let shown = |key: &str| key.chars().take(KEY_CHARS_SHOWN).chain(['…']).collect();
-                keys.iter()
-                    .map(|(key, nodes)| (shown(key), *nodes))
-                    .collect()
+                sort::collect(keys.iter().map(|(key, nodes)| (shown(key), *nodes)))
             };
             Response::json(&json!([{
                 "Keys": beginnings(report.keys.as_deref().unwrap_or_default()),

@@ -20,6 +20,7 @@ use crate::sessions::filter::{MemberFilter, port_of};
 use crate::sessions::lists::{ListPart, write_members};
 use crate::sessions::{Connections, SessionId, Sessions};
 use crate::util::lossless;
+use crate::util::sort;
 use crate::wire::rpc::{self as message, MembersFilteredRequest};
 
 impl Listing {
@@ -219,7 +220,7 @@ fn target(member: &model::Member, port: u16) -> serde_json::Value {
         label("name", &member.name),
         label("status", member.status.as_str()),
     ];
-    let labels: BTreeMap<String, String> = tags.chain(own).collect();
+    let labels: BTreeMap<String, String> = sort::collect(tags.chain(own));
     let target = SocketAddr::new(member.addr, port);
     json!({"targets": [target], "labels": labels})
 }

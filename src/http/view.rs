@@ -16,6 +16,7 @@ use super::response::{Response, media};
 use crate::model::{self, Histogram, StatusSince};
 use crate::sessions::{MetricKind, MetricValue, MetricsFormat};
 use crate::util::lossless;
+use crate::util::sort;
 
 /// Serializes a losslessly encoded string, replacing invalid UTF-8 with U+FFFD.
 #[derive(Debug, Clone, Copy)]
@@ -138,7 +139,7 @@ impl MetricsFormat for MetricsObject {
             _ => (&mut self.gauges, "Value"),
         };
         let labels = labels.iter().map(|(label, text)| (*label, Text(text)));
-        let labels: BTreeMap<_, _> = labels.collect();
+        let labels: BTreeMap<_, _> = sort::collect(labels);
         list.push(json!({"Name": name, key: value.as_f64(), "Labels": labels}));
     }
 

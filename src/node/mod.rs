@@ -537,6 +537,7 @@ impl<C: Cluster> Node<C> {
     }
 
     /// Cleans up disconnected clients and dispatches all of the cluster's outputs.
+    #[inline(never)]
     fn settle(&mut self, now: Instant) {
         // Many clients can disconnect together, each with an operation to cancel. Any left over are handled in the next
         // iteration.

@@ -6,10 +6,10 @@
 use std::collections::VecDeque;
 use std::io;
 use std::net::{IpAddr, ToSocketAddrs};
-use std::sync::Arc;
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::channel;
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use mio::Waker;
 
@@ -26,21 +26,48 @@ pub(crate) struct Helpers<T> {
     threads_max: usize,
     running: usize,
     waiting: VecDeque<Job<T>>,
-    sender: Sender<T>,
-    receiver: Receiver<T>,
+    results: Arc<Results<T>>,
+}
+
+/// The results of completed jobs. A channel would add about 10 KB of code for each result type.
+struct Results<T> {
+    queue: Mutex<VecDeque<T>>,
+    pushed: Condvar,
+}
+
+impl<T> Results<T> {
+    fn push(&self, result: T) {
+        let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
+        queue.push_back(result);
+        drop(queue);
+        self.pushed.notify_one();
+    }
+
+    /// Removes the oldest result, waiting up to `timeout` for one.
+    fn pop(&self, timeout: Duration) -> Option<T> {
+        let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
+        if !timeout.is_zero() {
+            let waited = self
+                .pushed
+                .wait_timeout_while(queue, timeout, |queue| queue.is_empty());
+            (queue, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        }
+        queue.pop_front()
+    }
 }
 
 impl<T: Send + 'static> Helpers<T> {
     pub(crate) fn new(name: &'static str, threads_max: usize, waker: Option<Arc<Waker>>) -> Self {
-        let (sender, receiver) = channel();
         Self {
             name,
             waker,
             threads_max,
             running: 0,
             waiting: VecDeque::new(),
-            sender,
-            receiver,
+            results: Arc::new(Results {
+                queue: Mutex::default(),
+                pushed: Condvar::new(),
+            }),
         }
     }
 
@@ -62,17 +89,14 @@ impl<T: Send + 'static> Helpers<T> {
 
     /// Returns the next result, blocking until `deadline` if one is given.
     pub(crate) fn wait(&mut self, deadline: Option<Instant>) -> Option<T> {
-        // This runs on every iteration and there are usually no jobs, so avoid touching the channel's memory.
+        // This runs on every iteration and there are usually no jobs, so avoid taking the lock.
         if !self.is_busy() {
             return None;
         }
-        let result = match deadline {
-            Some(at) => {
-                let left = at.saturating_duration_since(Instant::now());
-                self.receiver.recv_timeout(left).ok()
-            }
-            None => self.receiver.try_recv().ok(),
-        }?;
+        let timeout = deadline.map_or(Duration::ZERO, |at| {
+            at.saturating_duration_since(Instant::now())
+        });
+        let result = self.results.pop(timeout)?;
         self.running -= 1;
         self.start_waiting();
         Some(result)
@@ -88,21 +112,24 @@ impl<T: Send + 'static> Helpers<T> {
     }
 
     fn spawn(&self, job: Job<T>) {
-        let (results, waker) = (self.sender.clone(), self.waker.clone());
-        let carry_out = move |job: Job<T>, thread| {
-            // Both calls fail only after the event loop has shut down, when nobody needs the result.
-            let _ = results.send(job(thread));
+        let (results, waker) = (Arc::clone(&self.results), self.waker.clone());
+        let task = move |thread| {
+            results.push(job(thread));
+            // This fails only after the event loop has shut down, when nobody needs the result.
             let _ = waker.map(|waker| waker.wake());
         };
-        // Send the job only after the thread has started, because a failed spawn drops its closure.
-        let (sender, receiver) = channel();
-        let body = carry_out.clone();
-        let thread = thread::Builder::new().name(self.name.to_owned());
-        let spawned = thread.spawn(move || receiver.recv().map(|job| body(job, Ok(()))));
-        match spawned {
-            Ok(_) => drop(sender.send(job)),
-            Err(error) => carry_out(job, Err(error)),
-        }
+        run_on_thread(self.name, Box::new(task));
+    }
+}
+
+/// Runs a job on a new thread. Not generic, because threads and channels take much code per type.
+fn run_on_thread(name: &str, job: Job<()>) {
+    // Send the job only after the thread has started, because a failed spawn drops its closure.
+    let (sender, receiver) = channel::<Job<()>>();
+    let thread = thread::Builder::new().name(name.to_owned());
+    match thread.spawn(move || receiver.recv().map(|job| job(Ok(())))) {
+        Ok(_) => drop(sender.send(job)),
+        Err(error) => job(Err(error)),
     }
 }
 
@@ -140,15 +167,13 @@ impl Resolver {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]
     fn jobs_run_on_threads_with_bounded_concurrency() {
         let mut helpers = Helpers::new("helper", 2, None);
         let (allow, allowed) = channel::<()>();
-        let allowed = Arc::new(std::sync::Mutex::new(allowed));
+        let allowed = Arc::new(Mutex::new(allowed));
         for number in 0..3 {
             let allowed = Arc::clone(&allowed);
             helpers.start(move |thread| {

@@ -19,6 +19,7 @@ use crate::model::{
 use crate::sessions::subscriptions::StreamError;
 use crate::sessions::{Access, Body, Expect, KeyCheck, RequestId, SECTIONS, SessionId, Sessions};
 use crate::util::log_ring::level_of;
+use crate::util::sort;
 use crate::wire::encode::{push_error_header, push_header};
 use crate::wire::rpc::{
     AuthRequest, Command, CoordinateRequest, CoordinateResponse, EventRequest, ForceLeaveRequest,
@@ -401,7 +402,7 @@ impl Rpc {
 fn key_response(report: &KeyReport, is_extended: bool) -> KeyResponse<'_> {
     fn counts(keys: &[(String, u64)]) -> Pairs<'_, u64> {
         let keys = keys.iter();
-        keys.map(|(key, count)| (Text::new(key), *count)).collect()
+        sort::collect(keys.map(|(key, count)| (Text::new(key), *count)))
     }
     let messages = report.messages.iter();
     let not_persisted = report.not_persisted.iter();
@@ -412,9 +413,7 @@ fn key_response(report: &KeyReport, is_extended: bool) -> KeyResponse<'_> {
             persisted: report.persisted,
             not_persisted: not_persisted.map(|name| Text::new(name)).collect(),
         }),
-        messages: messages
-            .map(|(node, text)| (Text::new(node), Text::new(text)))
-            .collect(),
+        messages: sort::collect(messages.map(|(node, text)| (Text::new(node), Text::new(text)))),
         num_err: report.errors,
         num_nodes: report.nodes,
         num_resp: report.responses,

@@ -11,6 +11,7 @@ use super::Sessions;
 use crate::cluster::Cluster;
 use crate::model::StatValue::Text;
 use crate::model::{HandlerFigures, Histogram, MemberStatus, RpcFigures, StatValue, StatVisitor};
+use crate::util::sort;
 
 /// The names of the sections.
 pub(crate) const SECTIONS: [&str; 13] = [
@@ -143,7 +144,7 @@ impl Sessions {
             ([queued, session.lost, streams as u64], session)
         });
         let mut clients: Vec<_> = clients.filter(|(figures, _)| *figures != [0; 3]).collect();
-        clients.sort_unstable_by_key(|(figures, _)| std::cmp::Reverse(*figures));
+        sort::by_key(&mut clients, |(figures, _)| std::cmp::Reverse(*figures));
         for ([queued, dropped, streams], session) in clients.into_iter().take(CLIENTS_LISTED_MAX) {
             let memory = session.outbox.memory().total();
             let line = format!(

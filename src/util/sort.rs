@@ -1,4 +1,4 @@
-//! Sorting for code that is not performance-critical.
+//! Sorting with little generated code, for callers that are not performance-critical.
 //!
 //! The standard library's sort is instantiated anew for every element type and comparator, at 4 to 8 KB of code each. These functions
 //! share one instance: they sort indices through a dynamic comparator, and then permute the elements. That costs an allocation and an
@@ -24,6 +24,13 @@ pub(crate) fn by<T>(items: &mut [T], mut compare: impl FnMut(&T, &T) -> Ordering
 /// Sorts stably by a key, like [`slice::sort_by_key`].
 pub(crate) fn by_key<T, K: Ord>(items: &mut [T], mut key: impl FnMut(&T) -> K) {
     by(items, |a, b| key(a).cmp(&key(b)));
+}
+
+/// Collects into a `BTreeMap` or `BTreeSet` by insertion. [`Iterator::collect`] would instantiate a sort for every caller.
+pub(crate) fn collect<T, C: Default + Extend<T>>(items: impl IntoIterator<Item = T>) -> C {
+    let mut collection = C::default();
+    collection.extend(items);
+    collection
 }
 
 #[inline(never)]

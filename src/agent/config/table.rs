@@ -37,6 +37,7 @@ use crate::model::{Cidr, Tags};
 use crate::util::address::{AddrParts, DEFAULT_HTTP_PORT, RpcAddr};
 use crate::util::log_ring::Level;
 use crate::util::secret::Secret;
+use crate::util::sort;
 
 /// A group of options in the documentation.
 #[derive(Debug, Clone, Copy)]
@@ -481,7 +482,7 @@ impl Settings {
                 (ValueKind::Map, texts) => {
                     let (pairs, _) = texts.as_chunks::<2>();
                     let pairs = pairs.iter().map(|[name, value]| (*name, *value));
-                    json!(pairs.collect::<BTreeMap<_, _>>())
+                    json!(sort::collect::<_, BTreeMap<_, _>>(pairs))
                 }
                 (ValueKind::Number, [text]) => json!(text.parse::<usize>().ok()),
                 (_, [text]) => json!(text),
@@ -497,12 +498,13 @@ impl Settings {
 
     /// Parses a value, or reports why it is invalid. An invalid number is replaced by its default, because 0 could cause a
     /// second, spurious error.
+    #[inline(never)]
     fn read<T: Default>(
         &self,
         path: &str,
         defaults: &Self,
         report: &mut Report,
-        read: impl Fn(&[Secret]) -> Result<T, ParseError>,
+        read: fn(&[Secret]) -> Result<T, ParseError>,
     ) -> T {
         let value = self.0.get(path).map(|texts| read(texts)).transpose();
         let value = value.unwrap_or_else(|error| {

@@ -8,6 +8,7 @@ use serde_json::Value;
 use crate::bench::{Figures, Latencies, Report};
 use crate::cli::output::columns;
 use crate::client::Options;
+use crate::util::sort;
 
 /// Numbers by name.
 type Numbers = BTreeMap<String, f64>;
@@ -41,10 +42,10 @@ fn spread(runs: &[Numbers]) -> [Numbers; 3] {
                 .iter()
                 .filter_map(|run| run.get(name).copied())
                 .collect();
-            values.sort_by(f64::total_cmp);
+            sort::by(&mut values, f64::total_cmp);
             Some((name.clone(), *values.get((values.len() - 1) * half / 2)?))
         };
-        names().filter_map(of_name).collect()
+        sort::collect(names().filter_map(of_name))
     })
 }
 
@@ -66,7 +67,7 @@ pub(super) fn describe(runs: &[Report], agents: usize) -> String {
                     let b = b.get(name).filter(|b| **b > 0.0)?;
                     Some((name.clone(), a / b))
                 });
-                ratios.collect()
+                sort::collect(ratios)
             };
             let ratios: Vec<Numbers> = a.iter().zip(&b).map(ratio).collect();
             let medians = [a, b].map(|runs| spread(&runs)[0].clone());

@@ -28,6 +28,7 @@ use crate::gossip::context::Context;
 use crate::gossip::event::GossipEvent;
 use crate::gossip::membership::state::Members;
 use crate::model::NodeName;
+use crate::util::sort;
 
 /// Most departed members that a node pings in one round.
 const ATTEMPTS_PER_ROUND: usize = 8;
@@ -164,7 +165,7 @@ impl Reconnect {
         let mut oldest: Vec<_> = unverified
             .map(|(name, member)| (member.since, name.clone()))
             .collect();
-        oldest.sort_unstable();
+        sort::by(&mut oldest, Ord::cmp);
         // Evicting in batches amortizes the scan under a flood of spoofed members.
         oldest.truncate(limit / 8);
         for (_, name) in oldest {

@@ -555,9 +555,9 @@ impl NodeTable {
         &self,
         rng: &mut StdRng,
         count: usize,
-        pass: impl FnMut(NodeId, &Node) -> bool,
+        mut pass: impl FnMut(NodeId, &Node) -> bool,
     ) -> Vec<NodeId> {
-        self.pick_of(&self.ring, rng, count, pass)
+        self.pick_of(&self.ring, rng, count, &mut pass)
     }
 
     /// Like [`pick`](Self::pick), among verified nodes only.
@@ -565,9 +565,9 @@ impl NodeTable {
         &self,
         rng: &mut StdRng,
         count: usize,
-        pass: impl FnMut(NodeId, &Node) -> bool,
+        mut pass: impl FnMut(NodeId, &Node) -> bool,
     ) -> Vec<NodeId> {
-        self.pick_of(&self.known, rng, count, pass)
+        self.pick_of(&self.known, rng, count, &mut pass)
     }
 
     /// Like [`pick`](Self::pick), but verified nodes come first.
@@ -591,7 +591,7 @@ impl NodeTable {
         ids: &[NodeId],
         rng: &mut StdRng,
         count: usize,
-        mut pass: impl FnMut(NodeId, &Node) -> bool,
+        pass: &mut dyn FnMut(NodeId, &Node) -> bool,
     ) -> Vec<NodeId> {
         let mut passes = |id: NodeId| self.get(id).is_some_and(|node| pass(id, node));
         // Random sampling misses too many matches in a small set, so shuffle the whole set.

@@ -16,6 +16,7 @@ use rand::rngs::StdRng;
 
 use crate::model::Coordinate;
 use crate::util::msgpack;
+use crate::util::sort;
 
 /// Maximum weight of one observation in the error estimate.
 const ERROR_SHARE: f64 = 0.25;
@@ -220,7 +221,7 @@ fn median(latencies: &mut Vec<f64>, seconds: f64) -> f64 {
     }
     latencies.push(seconds);
     let mut sorted = latencies.clone();
-    sorted.sort_unstable_by(f64::total_cmp);
+    sort::by(&mut sorted, f64::total_cmp);
     sorted[sorted.len() / 2]
 }
 

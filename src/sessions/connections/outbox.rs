@@ -284,6 +284,15 @@ impl Outbox {
         let before = self.memory();
         let queue = self.0.get_or_insert_with(|| shared.queues.take());
         let result = change(queue, shared);
+        self.finish_change(shared, before);
+        result
+    }
+
+    /// Releases what the queue no longer needs, and accounts for the difference from `before`. Kept out of the generic
+    /// [`change`](Self::change), which has dozens of instances.
+    #[inline(never)]
+    fn finish_change(&mut self, shared: &mut Shared, before: Memory) {
+        let Some(queue) = &mut self.0 else { return };
         if queue.sent == queue.own.len() {
             queue.sent = 0;
             shared.give_buffer(std::mem::take(&mut queue.own));
@@ -301,7 +310,6 @@ impl Outbox {
         let (after, taken) = (self.memory(), &mut shared.taken);
         taken.responses = taken.responses + after.responses - before.responses;
         taken.references = taken.references + after.references - before.references;
-        result
     }
 
     /// Appends bytes to the outbox's own buffer.

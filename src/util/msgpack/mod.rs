@@ -4,24 +4,21 @@
 //! clients send. [`write`] produces the RPC protocol's encoding, and [`RawWriter`] produces the legacy encoding used by gossip.
 
 pub mod frame;
+mod root;
 pub mod value;
 
 use serde::{Deserialize, Serialize};
 
 use self::frame::item_head;
+use self::root::Root;
 use crate::util::lossless;
-
-/// Maximum nesting depth accepted by [`decode`]. None of the supported protocols needs more than half of this.
-const DEPTH_MAX: usize = 16;
 
 /// Decodes the object at the start of `bytes`, ignoring trailing data.
 ///
 /// Use this for all untrusted input. Unlike `rmp_serde::from_slice`, it limits nesting tightly enough to rule out a stack
 /// overflow.
 pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, rmp_serde::decode::Error> {
-    let mut deserializer = rmp_serde::Deserializer::from_read_ref(bytes);
-    deserializer.set_max_depth(DEPTH_MAX);
-    T::deserialize(&mut deserializer)
+    T::deserialize(Root(bytes))
 }
 
 /// Appends a value in the RPC protocol's encoding. Structs become maps keyed by field name, and strings are converted back to
@@ -35,10 +32,16 @@ pub fn write<T: Serialize + ?Sized>(
 ) -> Result<(), rmp_serde::encode::Error> {
     let start = out.len();
     rmp_serde::encode::write_named(out, value)?;
+    restore_escaped_bytes(out, start);
+    Ok(())
+}
+
+/// Converts the strings from offset `start` onward back to their original bytes, because `rmp_serde` only writes UTF-8.
+#[inline(never)]
+fn restore_escaped_bytes(out: &mut Vec<u8>, start: usize) {
     if lossless::is_plain(out.get(start..).unwrap_or_default()) {
-        return Ok(());
+        return;
     }
-    // `rmp_serde` only writes UTF-8, so escaped bytes have to be restored in a second pass.
     rewrite(
         out,
         start,
@@ -47,7 +50,6 @@ pub fn write<T: Serialize + ?Sized>(
             Err(_) => out.extend_from_slice(item),
         },
     );
-    Ok(())
 }
 
 /// Appends a value in the legacy gossip encoding ([`RawWriter`]). Structs become maps keyed by field name.
@@ -56,6 +58,12 @@ pub fn write_raw<T: Serialize + ?Sized>(out: &mut Vec<u8>, value: &T) {
     // All gossip messages are representable, and writing to a `Vec` cannot fail.
     let written = rmp_serde::encode::write_named(out, value);
     debug_assert!(written.is_ok(), "{written:?}");
+    convert_to_raw(out, start);
+}
+
+/// Converts the strings and byte strings from offset `start` onward to the legacy encoding.
+#[inline(never)]
+fn convert_to_raw(out: &mut Vec<u8>, start: usize) {
     rewrite(out, start, |out, item| {
         let mut bytes = item;
         if let Ok((text, _)) = rmp::decode::read_str_from_slice(item) {
