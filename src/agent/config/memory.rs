@@ -97,6 +97,37 @@ mod tests {
     }
 
     #[test]
+    fn version_2_finds_a_container_limit_at_the_mount_root() {
+        let files = [("memory.max", "700\n"), ("init.scope/memory.max", "max\n")];
+        // With a cgroup namespace, in a child of the namespace's root, and without a namespace.
+        for path in ["/", "/init.scope", "/system.slice/docker-abc.scope"] {
+            assert_eq!(limit(&format!("0::{path}\n"), &files), Some(700), "{path}");
+        }
+    }
+
+    #[test]
+    fn version_2_ignores_the_limits_of_descendants() {
+        let files = [("a/memory.max", "800\n"), ("a/b/memory.max", "1\n")];
+        assert_eq!(limit("0::/a\n", &files), Some(800));
+    }
+
+    #[test]
+    fn path_may_contain_colons() {
+        let files = [("pod.slice:cri-containerd:abc/memory.max", "700\n")];
+        assert_eq!(
+            limit("0::/pod.slice:cri-containerd:abc\n", &files),
+            Some(700)
+        );
+    }
+
+    #[test]
+    fn missing_or_malformed_files_mean_no_limit() {
+        assert_eq!(limit("0::/a\n", &[]), None);
+        assert_eq!(limit("0::/a\n", &[("a/memory.max", "")]), None);
+        assert_eq!(limit("malformed\n", &[("memory.max", "700\n")]), None);
+    }
+
+    #[test]
     fn version_1_finds_a_container_limit_at_the_mount_root() {
         let files = [("memory/memory.limit_in_bytes", "700\n")];
         let membership = "5:cpu,cpuacct:/docker/abc\n4:memory:/docker/abc\n0::/\n";
