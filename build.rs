@@ -1,5 +1,5 @@
-//! Enables packed relocations where the toolchain supports them, which reduces resident memory, and sets
-//! `cfg(optimized)` for the tests that are too slow without optimization.
+//! Adds linker options that make the binary smaller, where the toolchain supports them, and sets `cfg(optimized)` for the tests
+//! that are too slow without optimization.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -20,6 +20,26 @@ fn main() {
     if is_linux && is_known && works_with(packed) {
         println!("cargo::rustc-link-arg-bins={packed}");
     }
+    let is_production = variable("PROFILE") == "release" && variable("DEBUG") == "false";
+    if is_linux
+        && is_native
+        && is_production
+        && let Some(discard) = discard_unwind_tables()
+        && works_with(&discard)
+    {
+        println!("cargo::rustc-link-arg-bins={discard}");
+    }
+}
+
+/// Returns a linker argument that discards the unwind tables, which are 7% of a release binary.
+///
+/// Panics abort, so only debuggers and profilers read the tables, and a build with debug info keeps them. The compiler's option
+/// for this, `-C force-unwind-tables=no`, cannot be set in a Cargo profile.
+fn discard_unwind_tables() -> Option<String> {
+    let script = Path::new(&variable("OUT_DIR")).join("discard.ld");
+    let text = "SECTIONS { /DISCARD/ : { *(.eh_frame) } } INSERT AFTER .text;\n";
+    fs::write(&script, text).ok()?;
+    Some(format!("-Wl,-T,{}", script.to_str()?))
 }
 
 fn variable(name: &str) -> String {
