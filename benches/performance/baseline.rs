@@ -1,10 +1,11 @@
-//! Load generators for the baselines that do not speak Serf's RPC: bare UDP, Redis and NATS.
+//! A load generator for the systems that do not speak Serf's RPC: embedded nodes, bare sockets, Redis and NATS.
 //!
-//! They follow the same schedule as `serfling bench`, and likewise measure latency from the time at which a message was due.
+//! It follows the same schedule as `serfling bench`, and likewise measures latency from the time at which a message was due.
 //! All messages have a fixed size, so receivers parse nothing.
 
 use std::io::{Read, Write};
-use std::net::{TcpStream, UdpSocket};
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serfling::bench::Distribution;
@@ -13,7 +14,7 @@ use crate::cluster::{PAYLOAD_BYTES, STEP_DURATION, Step};
 use crate::server::Server;
 
 /// A subscriber gives up after this time without a message.
-const READ_TIMEOUT: Duration = Duration::from_millis(500);
+pub(crate) const READ_TIMEOUT: Duration = Duration::from_millis(500);
 /// As in `serfling bench`, the publisher's timer may be this late without affecting the latency.
 const TIMER_SLACK: Duration = Duration::from_millis(1);
 /// The payloads that fit into a packet of 1,400 bytes.
@@ -26,13 +27,20 @@ pub(crate) trait Transport: Sync {
     fn publish(&self, payloads: &[[u8; PAYLOAD_BYTES]]);
     fn receive(&self, subscriber: usize, buffer: &mut [u8]) -> std::io::Result<usize>;
     /// The number of bytes before and after each received payload.
-    fn framing(&self) -> (usize, usize);
+    fn framing(&self) -> (usize, usize) {
+        (0, 0)
+    }
+    /// Called on the publisher's thread after the last message, until all subscribers have finished.
+    fn idle(&self) {
+        std::thread::sleep(TIMER_SLACK);
+    }
 }
 
 /// One UDP socket per subscriber and no process in between: the lower bound for latency.
 pub(crate) struct Udp {
     publisher: UdpSocket,
     subscribers: Vec<UdpSocket>,
+    addresses: Vec<SocketAddr>,
 }
 
 impl Udp {
@@ -43,9 +51,18 @@ impl Udp {
             rustix::net::sockopt::set_socket_recv_buffer_size(&socket, 4 << 20).unwrap();
             socket
         };
+        let subscribers: Vec<_> = (0..subscribers).map(bind).collect();
+        let addresses = subscribers.iter().map(UdpSocket::local_addr);
         Self {
             publisher: bind(0),
-            subscribers: (0..subscribers).map(bind).collect(),
+            addresses: addresses.map(Result::unwrap).collect(),
+            subscribers,
+        }
+    }
+
+    fn send_to_all(&self, packet: &[u8]) {
+        for address in &self.addresses {
+            self.publisher.send_to(packet, address).unwrap();
         }
     }
 }
@@ -57,20 +74,84 @@ impl Transport for Udp {
 
     fn publish(&self, payloads: &[[u8; PAYLOAD_BYTES]]) {
         for packet in payloads.chunks(PAYLOADS_PER_PACKET) {
-            for subscriber in &self.subscribers {
-                let to = subscriber.local_addr().unwrap();
-                self.publisher.send_to(packet.as_flattened(), to).unwrap();
-            }
+            self.send_to_all(packet.as_flattened());
         }
     }
 
     fn receive(&self, subscriber: usize, buffer: &mut [u8]) -> std::io::Result<usize> {
         self.subscribers[subscriber].recv(buffer)
     }
+}
 
-    fn framing(&self) -> (usize, usize) {
-        (0, 0)
+/// The three hops of an event between RPC clients (TCP, UDP, TCP), with one thread in place of each agent. The threads only copy
+/// bytes, so this is the lower bound for agents.
+pub(crate) struct Relay {
+    publisher: TcpStream,
+    subscribers: Vec<TcpStream>,
+}
+
+impl Relay {
+    pub(crate) fn new(subscribers: usize) -> Self {
+        let udp = Arc::new(Udp::new(subscribers));
+        let relay_to_subscriber = |index| {
+            let (subscriber, mut output) = tcp_pair();
+            let udp = Arc::clone(&udp);
+            std::thread::spawn(move || {
+                let mut packet = [0; PAYLOADS_PER_PACKET * PAYLOAD_BYTES];
+                // An empty packet marks the end.
+                loop {
+                    match udp.receive(index, &mut packet) {
+                        Ok(0) => return,
+                        Ok(length) if output.write_all(&packet[..length]).is_err() => return,
+                        Ok(_) | Err(_) => {}
+                    }
+                }
+            });
+            subscriber.set_read_timeout(Some(READ_TIMEOUT)).unwrap();
+            subscriber
+        };
+        let subscribers = (0..subscribers).map(relay_to_subscriber).collect();
+        let (publisher, mut input) = tcp_pair();
+        std::thread::spawn(move || {
+            let (mut buffer, mut filled) = (vec![0; 64 * 1024], 0);
+            while let Ok(read @ 1..) = input.read(&mut buffer[filled..]) {
+                filled += read;
+                udp.publish(buffer[..filled].as_chunks().0);
+                buffer.copy_within(filled - filled % PAYLOAD_BYTES..filled, 0);
+                filled %= PAYLOAD_BYTES;
+            }
+            udp.send_to_all(&[]);
+        });
+        Self {
+            publisher,
+            subscribers,
+        }
     }
+}
+
+impl Transport for Relay {
+    fn subscribers(&self) -> usize {
+        self.subscribers.len()
+    }
+
+    fn publish(&self, payloads: &[[u8; PAYLOAD_BYTES]]) {
+        let bytes = payloads.as_flattened();
+        (&self.publisher).write_all(bytes).unwrap();
+    }
+
+    fn receive(&self, subscriber: usize, buffer: &mut [u8]) -> std::io::Result<usize> {
+        (&self.subscribers[subscriber]).read(buffer)
+    }
+}
+
+/// Returns both ends of a loopback connection.
+fn tcp_pair() -> (TcpStream, TcpStream) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+    let (server, _) = listener.accept().unwrap();
+    client.set_nodelay(true).unwrap();
+    server.set_nodelay(true).unwrap();
+    (client, server)
 }
 
 /// Publish/subscribe through a broker. In both protocols a payload is followed by CRLF.
@@ -176,6 +257,9 @@ pub(crate) fn measure(transport: &impl Transport, rate: u64) -> Step {
             .collect();
         publish(transport, start, rate, count);
         let seconds = start.elapsed().max(STEP_DURATION).as_secs_f64();
+        while threads.iter().any(|thread| !thread.is_finished()) {
+            transport.idle();
+        }
         for thread in threads {
             latencies.merge(&thread.join().unwrap());
         }

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 use serfling::bench::{Chart, Latencies, Plan, Series, Workload};
 use serfling::model::MemberStatus;
 
-use crate::baseline::{self, Broker, Transport, Udp};
+use crate::baseline::{self, Broker, Relay, Transport, Udp};
+use crate::embedded::Embedded;
 use crate::page::{self, number};
 use crate::run;
 use crate::server::{SERF, SERFLING, Server};
@@ -20,7 +21,7 @@ const RATES: [u64; 9] = [
 const P99_BOUND_MICROS: f64 = 200_000.0;
 /// The configuration of the agents whose rate limit is raised.
 const RAISED: &str = r#"{"broadcast_rate": 67108864}"#;
-const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The result of sending events at one rate.
 pub(crate) struct Step {
@@ -124,7 +125,7 @@ pub(crate) fn events() {
     let raised = format!("-config-file={}", config.path().display());
     let mut overload = Vec::new();
     for size in SIZES {
-        let mut systems = Vec::new();
+        let mut systems = vec![("serfling, embedded", ramp_up_baseline(&Embedded::new(size)))];
         for (name, flags) in [
             ("serfling", &[][..]),
             ("serfling, limit raised", &[&*raised]),
@@ -139,6 +140,7 @@ pub(crate) fn events() {
         systems.push(("Serf", ramp_up(|rate| serf.send(Some(rate)))));
         drop(serf);
         systems.push(("bare UDP", ramp_up_baseline(&Udp::new(size - 1))));
+        systems.push(("bare relay", ramp_up_baseline(&Relay::new(size - 1))));
         systems.push(("Redis", ramp_up_baseline(&Broker::redis(size - 1))));
         systems.push(("NATS", ramp_up_baseline(&Broker::nats(size - 1))));
         write_results(size, &systems);

@@ -18,6 +18,7 @@ mod agent;
 mod bare;
 mod baseline;
 mod cluster;
+mod embedded;
 #[path = "../common/machine.rs"]
 mod machine;
 mod page;

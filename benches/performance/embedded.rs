@@ -1,0 +1,98 @@
+//! A cluster of embedded nodes, which measures the latency from `user_event` on one node to `poll_event` on the others.
+//!
+//! The publisher's thread drives the first node, and each subscriber's thread drives one of the others, as in an application that
+//! calls [`Server::turn`] from its own loop. An event therefore takes one hop, like a bare UDP packet.
+
+use std::io;
+use std::sync::{Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use serfling::cluster::Cluster;
+use serfling::model::Event;
+use serfling::node::{NodeEvent, Server};
+use serfling::serf::{Serf, SerfConfig};
+
+use crate::baseline::{READ_TIMEOUT, Transport};
+use crate::cluster::{CONVERGENCE_TIMEOUT, PAYLOAD_BYTES};
+
+/// The wait per event loop iteration while a thread has other conditions to check.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The nodes, publisher first. Only one thread uses each node at a time, so the locks are uncontended.
+pub(crate) struct Embedded(Vec<Mutex<Server<Serf>>>);
+
+impl Embedded {
+    /// Starts a cluster with default settings, and waits until each node knows all others.
+    pub(crate) fn new(size: usize) -> Self {
+        let mut nodes: Vec<Server<Serf>> = Vec::new();
+        for index in 0..size {
+            let mut config = SerfConfig::new(format!("n{index}"), ([127, 0, 0, 1], 0).into());
+            let seed = nodes.first().map(|seed| seed.node().cluster());
+            let seed = seed.map(|seed| seed.gossip().advertise().to_string());
+            config.gossip.seeds.extend(seed);
+            let mut node = Server::serf(config, Default::default()).unwrap();
+            if index > 0 {
+                node.enable_events();
+            }
+            nodes.push(node);
+        }
+        let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
+        let is_complete = |node: &Server<Serf>| node.node().cluster().member_count() == size;
+        while !nodes.iter().all(is_complete) {
+            assert!(Instant::now() < deadline, "the cluster did not converge");
+            for node in &mut nodes {
+                node.turn(Some(POLL_INTERVAL)).unwrap();
+            }
+        }
+        Self(nodes.into_iter().map(Mutex::new).collect())
+    }
+
+    fn node(&self, index: usize) -> MutexGuard<'_, Server<Serf>> {
+        self.0[index].lock().unwrap()
+    }
+}
+
+impl Transport for Embedded {
+    fn subscribers(&self) -> usize {
+        self.0.len() - 1
+    }
+
+    fn publish(&self, payloads: &[[u8; PAYLOAD_BYTES]]) {
+        let mut node = self.node(0);
+        for payload in payloads {
+            while !node.node().cluster().has_room_for_event() {
+                node.turn(None).unwrap();
+            }
+            node.with_cluster(|serf, now| serf.user_event(now, "bench", payload, false))
+                .unwrap();
+        }
+        node.turn(Some(Duration::ZERO)).unwrap();
+    }
+
+    fn receive(&self, subscriber: usize, buffer: &mut [u8]) -> io::Result<usize> {
+        let mut node = self.node(subscriber + 1);
+        let (slots, _) = buffer.as_chunks_mut::<PAYLOAD_BYTES>();
+        let deadline = Instant::now() + READ_TIMEOUT;
+        let mut filled = 0;
+        loop {
+            while filled < slots.len()
+                && let Some(event) = node.poll_event()
+            {
+                if let NodeEvent::Event(Event::User(event)) = event {
+                    slots[filled].copy_from_slice(&event.payload);
+                    filled += 1;
+                }
+            }
+            if filled > 0 {
+                return Ok(filled * PAYLOAD_BYTES);
+            }
+            let remaining = deadline.checked_duration_since(Instant::now());
+            node.turn(Some(remaining.ok_or(io::ErrorKind::TimedOut)?))
+                .unwrap();
+        }
+    }
+
+    fn idle(&self) {
+        self.node(0).turn(Some(POLL_INTERVAL)).unwrap();
+    }
+}
