@@ -18,15 +18,18 @@ mod node;
 
 use std::alloc::System;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use serfling::cluster::{Cluster, Output};
 use serfling::gossip::internals::{EnvelopeConfig, Message, Ping};
 use serfling::log_ring::LogRing;
-use serfling::model::NetworkEvent;
+use serfling::model::{Event, NetworkCommand, NetworkEvent, StreamId};
 use serfling::node::Node;
 use serfling::rpc::{Config, GatherBuffer, Sessions};
-use serfling::serf::Serf;
 use serfling::serf::internals::UserEventMessage;
+use serfling::serf::{Serf, SerfConfig};
 use serfling::wire::rpc::{Command, CoordinateRequest, EventRequest, Text};
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 
@@ -95,6 +98,120 @@ fn of_packets(packet: impl Fn(u32) -> Vec<u8>) -> usize {
             drop(command);
         }
     })
+}
+
+/// A cluster of two nodes on a lossless in-memory network.
+struct Pair {
+    nodes: [Serf; 2],
+    now: Instant,
+    /// The two ends of each stream, indexed like `nodes`.
+    streams: Vec<[StreamId; 2]>,
+    /// The number of allocations that each node has made.
+    allocations: [usize; 2],
+    /// The number of user events that each node has delivered.
+    deliveries: [usize; 2],
+}
+
+impl Pair {
+    fn new() -> Self {
+        let now = Instant::now();
+        let nodes = [0, 1].map(|index| {
+            let mut config = SerfConfig::new(format!("n{index}"), gossip::addr(index));
+            if index == 1 {
+                config.gossip.seeds = vec![gossip::addr(0).to_string()];
+            }
+            Serf::new(now, config, StdRng::seed_from_u64(index.into())).unwrap()
+        });
+        Self {
+            nodes,
+            now,
+            streams: Vec::new(),
+            allocations: [0; 2],
+            deliveries: [0; 2],
+        }
+    }
+
+    /// Calls a node, and charges the allocations to it.
+    fn call<R>(&mut self, index: usize, call: impl FnOnce(&mut Serf, Instant) -> R) -> R {
+        let region = Region::new(ALLOCATOR);
+        let result = call(&mut self.nodes[index], self.now);
+        let change = region.change();
+        self.allocations[index] += change.allocations + change.reallocations;
+        result
+    }
+
+    /// Advances the clock by a millisecond, and runs one event loop iteration on each node.
+    fn step(&mut self) {
+        self.now += Duration::from_millis(1);
+        for index in [0, 1] {
+            if self.nodes[index].poll_timeout() <= Some(self.now) {
+                self.call(index, Serf::handle_timeout);
+            }
+            while let Some(command) = self.call(index, |node, _| node.poll_network()) {
+                self.execute(index, command);
+            }
+            while let Some(output) = self.call(index, |node, _| node.poll_output()) {
+                let is_user_event = matches!(output, Output::Event(Event::User(_)));
+                self.deliveries[index] += usize::from(is_user_event);
+            }
+        }
+    }
+
+    fn execute(&mut self, local: usize, command: NetworkCommand) {
+        let (peer, from) = (1 - local, gossip::addr(local as u32));
+        let peer_end = |stream| {
+            let ends = self.streams.iter().find(|ends| ends[local] == stream);
+            ends.expect("a known stream")[peer]
+        };
+        match command {
+            NetworkCommand::SendPacket { payload, .. } => {
+                let payload = &payload;
+                self.notify(peer, NetworkEvent::Packet { from, payload });
+            }
+            NetworkCommand::Connect { stream, .. } => {
+                let mut ends = [stream; 2];
+                ends[peer] = StreamId::accepted(self.streams.len() as u64);
+                self.streams.push(ends);
+                self.notify(local, NetworkEvent::Connected { stream });
+                let stream = ends[peer];
+                self.notify(peer, NetworkEvent::Accepted { stream, from });
+            }
+            NetworkCommand::Write { stream, bytes } => {
+                let (stream, bytes) = (peer_end(stream), &bytes);
+                self.notify(peer, NetworkEvent::Received { stream, bytes });
+            }
+            NetworkCommand::Close { stream } | NetworkCommand::Reset { stream } => {
+                for (index, stream) in [(peer, peer_end(stream)), (local, stream)] {
+                    let error = None;
+                    self.notify(index, NetworkEvent::Ended { stream, error });
+                }
+            }
+            other => panic!("unexpected command: {other:?}"),
+        }
+    }
+
+    fn notify(&mut self, index: usize, event: NetworkEvent<'_>) {
+        self.call(index, |node, now| node.handle_network(now, event));
+    }
+}
+
+/// The allocations per event at the sender and at the receiver, at 1,000 events per second. They include the background work of
+/// that time, such as probes and gossip rounds.
+fn allocations_per_cluster_event() -> [usize; 2] {
+    const EVENT_COUNT: usize = 5_000;
+    let mut pair = Pair::new();
+    // Two seconds suffice for the join and the first probes.
+    (0..2_000).for_each(|_| pair.step());
+    pair.allocations = [0; 2];
+    for _ in 0..EVENT_COUNT {
+        pair.call(0, |node, now| {
+            node.user_event(now, "deploy", &[0; 64], false)
+        })
+        .unwrap();
+        pair.step();
+    }
+    assert_eq!(pair.deliveries, [EVENT_COUNT; 2]);
+    pair.allocations.map(|count| count.div_ceil(EVENT_COUNT))
 }
 
 fn event_message(ltime: u64) -> Vec<u8> {
@@ -169,6 +286,7 @@ fn main() {
     let coordinate = node::request(Command::GetCoordinate, Some(&coordinate));
     let members = node::request::<()>(Command::Members, None);
     let stats = node::request::<()>(Command::Stats, None);
+    let [sending, receiving] = allocations_per_cluster_event();
     for (what, allocations, most) in [
         ("members", of_request(&members), 0),
         ("stats", of_request(&stats), 0),
@@ -184,8 +302,10 @@ fn main() {
         (
             "an event that is new",
             of_packets(|at| event_message(at.into())),
-            9,
+            6,
         ),
+        ("sending an event to a member", sending, 10),
+        ("receiving an event from a member", receiving, 6),
         ("a ping and its answer", of_packets(ping), 2),
     ] {
         println!("{what}: {allocations}");
