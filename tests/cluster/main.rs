@@ -12,8 +12,8 @@ mod bytes;
 mod cluster;
 #[path = "../common/mod.rs"]
 mod common;
-#[cfg(feature = "mdns")]
 mod delivery;
+#[cfg(feature = "mdns")]
 mod discovery;
 mod disk;
 mod encryption;

@@ -71,7 +71,7 @@ pub(super) fn describe(runs: &[Report], agents: usize) -> String {
             };
             let ratios: Vec<Numbers> = a.iter().zip(&b).map(ratio).collect();
             let medians = [a, b].map(|runs| spread(&runs)[0].clone());
-            let (a, b, rounds) = (address(first), address(second), runs.len() / 2);
+            let (a, b, rounds) = (address(first), address(second), runs.len() / agents);
             (
                 format!("A is {a}, B is {b}; medians of {rounds} rounds"),
                 vec!["A", "B", "A / B", "lowest", "highest"],
