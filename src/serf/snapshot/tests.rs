@@ -1,7 +1,8 @@
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use proptest::prelude::*;
 
+use super::format::LINE_BYTES_MAX;
 use super::*;
 use crate::model::Member;
 

@@ -1,0 +1,222 @@
+//! The format of the snapshot file, and its parser.
+//!
+//! The format is Serf's (`serf/snapshot.go`), so either agent can start from the other's file. Later lines override earlier ones.
+//!
+//! ```text
+//! alive: NAME IP:PORT      not-alive: NAME
+//! clock: N                 event-clock: N      query-clock: N
+//! #event-time: N           and #query-time: N, if the clock has passed more than the last one received
+//! #cursor: ID N TIME NAME  the last event of an origin that was delivered, and when it was sent (Unix seconds)
+//! #horizon: TIME           events from before this time are stale (Unix milliseconds)
+//! #cursor-clock: N         the cursors are up to date with this event-clock; a higher one means that Serf has run since
+//! leave                    the node has left; the lines before are void
+//! #run and #end            startup and clean shutdown; a run without #end has crashed
+//! # …                      ignored, as are `coordinate:` lines of old agents
+//! ```
+//!
+//! Failed nodes are stored in comments (`#failed: NAME IP:PORT`), which Serf ignores: after an outage of the
+//! whole cluster, they are the only nodes to contact.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use crate::model::NodeName;
+use crate::util::lossless;
+use crate::why::LastRun;
+
+/// Longer lines are invalid: the longest name that fits into a gossip packet is far shorter.
+pub(super) const LINE_BYTES_MAX: usize = 4096;
+/// Marks a startup.
+pub(super) const RUN: &str = "#run";
+/// Marks a clean shutdown.
+pub(super) const END: &str = "#end";
+
+impl LastRun {
+    /// Derives the result from the last marker in a file.
+    pub(super) fn of(content: &[u8]) -> Self {
+        let mut lines = content.rsplit(|byte| *byte == b'\n');
+        let mut last = lines.by_ref().skip_while(|line| line.is_empty());
+        if last.next() == Some(END.as_bytes()) {
+            return Self::Ended;
+        }
+        let marks = [RUN.as_bytes(), END.as_bytes()];
+        let mut lines = content.rsplit(|byte| *byte == b'\n');
+        match lines.find(|line| marks.contains(line)) {
+            Some(mark) if mark == RUN.as_bytes() => Self::Killed,
+            _ => Self::Unknown,
+        }
+    }
+}
+
+/// Whether a node that left joins its old cluster again when it restarts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AfterLeave {
+    /// The node stays alone until it is told to join.
+    StayAway,
+    /// The node rejoins the members in its snapshot.
+    Rejoin,
+}
+
+/// Lamport times in a snapshot.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Clocks {
+    /// Last Lamport time of a join or leave.
+    pub member: u64,
+    /// Last time of a received user event.
+    pub event: u64,
+    /// Last time of a received query.
+    pub query: u64,
+    /// The highest event time that the node has witnessed, even if it never received that event.
+    pub event_passed: u64,
+    /// The last time that the query clock has passed, even if no query with that time was received.
+    pub query_passed: u64,
+}
+
+impl Clocks {
+    /// The times, each with the key of its line.
+    pub(super) fn by_key(&mut self) -> [(&'static str, &mut u64); 5] {
+        [
+            ("clock", &mut self.member),
+            ("event-clock", &mut self.event),
+            ("query-clock", &mut self.query),
+            ("#event-time", &mut self.event_passed),
+            ("#query-time", &mut self.query_passed),
+        ]
+    }
+}
+
+/// How far the events of one origin have been delivered.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SavedCursor {
+    /// The sequence number of the last event.
+    pub seq: u64,
+    /// When that event was sent, in seconds since the Unix epoch; 0 if that is unknown.
+    pub unix_seconds: u64,
+    /// The sender's name; empty if it is unknown.
+    pub sender: NodeName,
+}
+
+/// The content of a snapshot.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Recovered {
+    /// Nodes that were alive, including the local node.
+    pub alive: BTreeMap<NodeName, SocketAddr>,
+    /// Nodes that had failed.
+    pub failed: BTreeMap<NodeName, SocketAddr>,
+    /// Last Lamport times.
+    pub clocks: Clocks,
+    /// The cursors, by origin.
+    pub cursors: BTreeMap<u64, SavedCursor>,
+    /// The time before which events are stale, in milliseconds since the Unix epoch.
+    pub horizon: Option<u64>,
+    /// The event clock with which `cursors` are up to date.
+    pub(super) cursor_clock: u64,
+    /// Number of other nodes that were alive when this node left, unless this node has joined a cluster since.
+    pub left_behind: usize,
+}
+
+impl Recovered {
+    /// Parses a file. Also returns the number of malformed lines, which are skipped.
+    pub(super) fn parse(content: &[u8], after_leave: AfterLeave) -> (Self, usize) {
+        let mut known = Self::default();
+        let mut unreadable = 0;
+        for line in content.split_inclusive(|byte| *byte == b'\n') {
+            // After a power failure the file can contain megabytes of zeros.
+            let zeros = line.iter().take_while(|byte| **byte == 0).count();
+            let (_, line) = line.split_at(zeros);
+            let understood = line.len() <= LINE_BYTES_MAX
+                && line
+                    .strip_suffix(b"\n")
+                    .is_some_and(|line| known.apply(&lossless::from_bytes(line), after_leave));
+            unreadable += usize::from(!understood || zeros > 0);
+        }
+        // One of the entries is the local node.
+        if known.alive.len() > 1 {
+            known.left_behind = 0;
+        }
+        (known, unreadable)
+    }
+
+    /// All nodes except `name`, with alive nodes first.
+    pub(in crate::serf) fn others(&self, name: &str) -> Vec<(NodeName, SocketAddr)> {
+        let nodes = self.alive.iter().chain(&self.failed);
+        let others = nodes.filter(|(other, _)| ***other != *name);
+        others.map(|(name, addr)| (name.clone(), *addr)).collect()
+    }
+
+    /// Applies a line of a file. Returns whether it is valid.
+    pub(super) fn apply(&mut self, line: &str, after_leave: AfterLeave) -> bool {
+        let (key, value) = line.split_once(": ").unwrap_or((line, ""));
+        match key {
+            "alive" | "#failed" => return self.apply_node(value, key == "alive"),
+            "not-alive" => {
+                self.alive.remove(value);
+                self.failed.remove(value);
+            }
+            "leave" if after_leave == AfterLeave::StayAway => {
+                let others = self.alive.len().saturating_sub(1);
+                let left_behind = if others > 0 { others } else { self.left_behind };
+                *self = Self {
+                    left_behind,
+                    ..Self::default()
+                };
+            }
+            "leave" | "coordinate" => {}
+            "#cursor" => return self.apply_cursor(value).is_some(),
+            "#cursor-clock" => {
+                let clock = value
+                    .parse()
+                    .map(|clock| self.cursor_clock = self.cursor_clock.max(clock));
+                return clock.is_ok();
+            }
+            "#horizon" => return value.parse().map(|time| self.horizon = Some(time)).is_ok(),
+            _ => {
+                let mut clocks = self.clocks.by_key().into_iter();
+                return match clocks.find(|(name, _)| *name == key) {
+                    // Older lines can follow if the machine failed while the file was replaced in place.
+                    Some((_, time)) => value
+                        .parse()
+                        .map(|value: u64| *time = value.max(*time))
+                        .is_ok(),
+                    None => line.starts_with('#'),
+                };
+            }
+        }
+        true
+    }
+
+    fn apply_cursor(&mut self, value: &str) -> Option<()> {
+        let mut fields = value.splitn(4, ' ');
+        let origin = u64::from_str_radix(fields.next()?, 16).ok()?;
+        let cursor = SavedCursor {
+            seq: fields.next()?.parse().ok()?,
+            unix_seconds: fields.next()?.parse().ok()?,
+            sender: fields.next()?.into(),
+        };
+        if self
+            .cursors
+            .get(&origin)
+            .is_none_or(|known| known.seq <= cursor.seq)
+        {
+            self.cursors.insert(origin, cursor);
+        }
+        Some(())
+    }
+
+    /// Splits at the last space, because names can contain spaces but addresses cannot.
+    fn apply_node(&mut self, value: &str, alive: bool) -> bool {
+        let node = value.rsplit_once(' ');
+        let node = node.filter(|(name, _)| !name.contains('\0'));
+        let Some((name, Ok(addr))) = node.map(|(name, addr)| (name, addr.parse())) else {
+            return false;
+        };
+        let (to, from) = if alive {
+            (&mut self.alive, &mut self.failed)
+        } else {
+            (&mut self.failed, &mut self.alive)
+        };
+        from.remove(name);
+        to.insert(name.into(), addr);
+        true
+    }
+}
