@@ -184,6 +184,11 @@ pub trait Cluster {
         true
     }
 
+    /// Whether accepted events are still waiting to be sent. A server that is stopping waits up to a second for them.
+    fn has_unsent_events(&self) -> bool {
+        false
+    }
+
     /// Sends a query to every node that matches the request's filters.
     ///
     /// Acknowledgements and answers arrive as outputs, and [`Output::QueryDone`] at the deadline. [`QueryFilter`] tells which

@@ -387,9 +387,10 @@ impl Daemon {
                     program.start_draining(now);
                     server.stop();
                 }
-                None => return,
+                None => break,
             }
         }
+        program.save_unhandled(now, server.node_mut());
     }
 }
 

@@ -33,6 +33,7 @@ use self::outcomes::{PendingOutcomes, outcome_of};
 use self::queue::{Candidate, Queue, matching_commands};
 use crate::model::{Event, HandlerFigures, Histogram, MemoryBudget, QueryId, QueryOutcome};
 use crate::reactor::{ChildError, ChildEvent};
+use crate::serf::UnhandledEvent;
 
 /// A command that runs longer than this is logged as slow (Serf's `warnSlow`).
 const SLOW: Duration = Duration::from_secs(1);
@@ -210,13 +211,35 @@ impl Handlers {
         self.figures().queued == 0 && !jobs.any(|(_, job)| job.running().is_some())
     }
 
+    /// Removes the queued user events, so that the next run of the agent can [restore](Self::restore) them. Shutdown then waits for
+    /// all running commands, because the restored events must not overtake them.
+    pub(super) fn take_unhandled(&mut self) -> Vec<UnhandledEvent> {
+        let events = self.events.take_user_events();
+        if !events.is_empty() {
+            self.first_draining_job = Some(0);
+        }
+        events
+    }
+
+    /// Queues the events that the previous run of the agent has left unhandled.
+    pub(super) fn restore(&mut self, now: Instant, events: Vec<UnhandledEvent>) {
+        for saved in events {
+            self.enqueue(now, Event::User(saved.event), saved.started_handlers);
+        }
+    }
+
     /// Whether any handler matches the event.
     pub fn matches(&self, event: &Event) -> bool {
         self.scripts.iter().any(|script| script.matches(event))
     }
 
-    /// Handles an event.
+    /// Queues an event for the handlers that match it.
     pub fn handle_event(&mut self, now: Instant, event: Event) {
+        self.enqueue(now, event, Vec::new());
+    }
+
+    /// Queues an event for the matching commands, except those whose IDs are in `started`.
+    fn enqueue(&mut self, now: Instant, event: Event, started: Vec<u32>) {
         if !self.matches(&event) {
             return;
         }
@@ -228,7 +251,8 @@ impl Handlers {
             let matching = commands.insert(matching_commands(&self.scripts, &event));
             self.outcomes.expect(query.id, matching.len());
         }
-        self.queue_for(&event).push(sequence, event, commands);
+        self.queue_for(&event)
+            .push(sequence, event, commands, started);
         while self.queued() > QUEUE_MAX || self.queued_bytes() > self.memory.handler_queue_bytes() {
             let queues = [&mut self.events, &mut self.queries].into_iter();
             let oldest = queues.min_by_key(|queue| queue.oldest().unwrap_or(u64::MAX));

@@ -32,6 +32,9 @@ use crate::util::log_ring::{Level, name_of};
 
 /// How long a graceful leave may take after a signal (Serf's `gracefulTimeout`), and how long queued handlers may run at shutdown.
 const GRACEFUL_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long user event handlers keep starting at shutdown if the snapshot can save the rest of the queue. The remainder of
+/// [`GRACEFUL_TIMEOUT`] lets the last handlers finish, because a service manager kills them when the agent exits.
+const SAVE_DELAY: Duration = Duration::from_secs(1);
 /// The options that a reload applies.
 const RELOADED: [&str; 4] = ["log_level", "event_handlers", "tags", "role"];
 /// Environment variables that are private to the agent, and that handlers do not inherit.
@@ -83,6 +86,8 @@ pub struct Program {
     is_stopping: bool,
     /// During shutdown: the deadline for the handlers of queued events, until it has passed.
     draining_until: Option<Instant>,
+    /// During shutdown: when the queued user events are saved, until that time has passed.
+    save_at: Option<Instant>,
     /// How the agent will exit.
     pub(super) exit: Exit,
     commands: VecDeque<Command>,
@@ -93,12 +98,18 @@ impl Program {
     pub fn new(now: Instant, config: Config, node: &mut Node<Serf>) -> Self {
         let timeout = (!config.handler_timeout.is_zero()).then_some(config.handler_timeout);
         let (scripts, max_delay) = (&config.event_handlers, config.handler_max_delay);
-        let program = Self {
+        let mut program = Self {
             joining: node.with_cluster(now, |serf| Joining::start(now, &config, serf)),
             handlers: Handlers::new(scripts, max_delay, timeout).within(config.memory_budget()),
             config,
             ..Self::default()
         };
+        let unhandled = node.with_cluster(now, |serf| serf.take_unhandled(now));
+        if !unhandled.is_empty() {
+            let count = unhandled.len();
+            info!("agent: Restored {count} events that were waiting for handlers at shutdown");
+        }
+        program.handlers.restore(now, unhandled);
         program.show_configuration(node);
         program
     }
@@ -167,7 +178,7 @@ impl Program {
         }
         if self.is_stopping {
             // The operator does not want to wait.
-            self.draining_until = None;
+            (self.draining_until, self.save_at) = (None, None);
         } else if is_graceful && self.leaving_until.is_none() {
             self.say("==> Gracefully shutting down agent...");
             info!("agent: requesting graceful leave from Serf");
@@ -178,12 +189,27 @@ impl Program {
         }
     }
 
-    /// Starts draining the handler queue at shutdown. Queued events are not redelivered after a restart, so the handlers get a
-    /// grace period.
+    /// Starts draining the handler queue at shutdown.
     pub(super) fn start_draining(&mut self, now: Instant) {
         if !std::mem::replace(&mut self.is_stopping, true) {
             self.draining_until = Some(now + GRACEFUL_TIMEOUT);
+            self.save_at = Some(now + SAVE_DELAY);
             self.handlers.start_draining();
+        }
+    }
+
+    /// Moves the queued user events into the snapshot once their time to start is up. Call it after every event loop iteration.
+    pub(super) fn save_unhandled(&mut self, now: Instant, node: &mut Node<Serf>) {
+        if !self.is_stopping || self.save_at.is_some() || !node.cluster().can_save_unhandled() {
+            return;
+        }
+        let events = self.handlers.take_unhandled();
+        if !events.is_empty() {
+            let count = events.len();
+            info!(
+                "agent: Saving {count} events in the snapshot; their handlers run after the restart"
+            );
+            node.with_cluster(now, |serf| serf.save_unhandled(now, events));
         }
     }
 
@@ -192,9 +218,15 @@ impl Program {
         self.is_stopping && (self.draining_until.is_none() || self.handlers.is_drained())
     }
 
-    /// Logs the events whose handlers will never run.
+    /// Logs the events whose handlers will never run, or may not finish.
     pub(super) fn report_unhandled(&self) {
-        let count = self.handlers.figures().queued;
+        let figures = self.handlers.figures();
+        let (count, running) = (figures.queued, figures.running);
+        if running > 0 && !self.handlers.is_drained() {
+            warn!(
+                "agent: Exiting while {running} handlers are still running; they will not be repeated"
+            );
+        }
         if count > 0 {
             error!(
                 "agent: Lost {count} events: their handlers did not start within {GRACEFUL_TIMEOUT:?} of the shutdown"
@@ -384,6 +416,7 @@ impl Program {
             self.stop_abruptly();
         }
         self.draining_until.take_if(|until| *until <= now);
+        self.save_at.take_if(|at| *at <= now);
         self.joining.handle_timeout(now, serf);
         self.handlers.handle_timeout(now);
         #[cfg(feature = "mdns")]
@@ -398,6 +431,7 @@ impl Program {
         [
             self.leaving_until,
             self.draining_until,
+            self.save_at,
             self.reporter.as_ref().map(|reporter| reporter.due),
             self.joining.retry_at,
             self.handlers.poll_timeout(),

@@ -180,7 +180,7 @@ pub enum ClusterError {
     /// This node is joining a cluster, which would not receive an event that is sent now.
     #[error("a join is in progress: send the event again when the join has completed")]
     JoinInProgress,
-    /// This node is leaving or has left the cluster, and accepts no more events.
+    /// This node is leaving the cluster or shutting down, and accepts no more events.
     #[error("this node is leaving the cluster: send the event through another node")]
     Leaving,
     /// This node is sending queries as fast as its rate limits allow.

@@ -163,9 +163,14 @@ impl Files {
         let failed_before = std::mem::replace(&mut self.snapshot_failed, result.is_err());
         if let Err(error) = result {
             log::error!("serf: Failed to update snapshot: {error}");
-            // Nothing is lost, because the whole snapshot is written again later.
             if let Some(snapshot) = &mut self.snapshot {
                 snapshot.handle_write_error(now);
+                let count = snapshot.recovered().unhandled.len();
+                if count > 0 {
+                    log::error!(
+                        "serf: {count} events that wait for handlers will be lost unless the snapshot can be written"
+                    );
+                }
             }
         } else if failed_before {
             log::info!("serf: Snapshot writes have recovered");

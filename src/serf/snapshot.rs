@@ -10,11 +10,11 @@
 
 mod format;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
-pub use self::format::{AfterLeave, Clocks, Recovered, SavedCursor};
+pub use self::format::{AfterLeave, Clocks, Recovered, SavedCursor, UnhandledEvent};
 use self::format::{END, RUN};
 use crate::model::{MemberEvent, MemberEventKind, NodeName};
 use crate::util::lossless;
@@ -70,16 +70,7 @@ pub struct Snapshot {
 impl Snapshot {
     /// Parses the content of an existing file, to which later changes are appended.
     pub fn new(now: Instant, content: &[u8], after_leave: AfterLeave) -> Self {
-        let (mut known, unreadable) = Recovered::parse(content, after_leave);
-        // Serf keeps the comments when it appends, but has delivered events that the cursors do not cover.
-        let has_cursors = known.horizon.is_some() || !known.cursors.is_empty();
-        let is_outdated = has_cursors && known.clocks.event > known.cursor_clock;
-        if is_outdated {
-            (known.cursors, known.horizon) = (BTreeMap::new(), None);
-        }
-        if unreadable > 0 {
-            log::warn!("serf: Ignoring {unreadable} malformed lines in the snapshot");
-        }
+        let (known, needs_rewrite) = Recovered::parse(content, after_leave);
         Self {
             after_leave,
             leaving: false,
@@ -91,8 +82,8 @@ impl Snapshot {
             known,
             pending: String::new(),
             flush_interval: FLUSH_INTERVAL,
-            flush_at: (unreadable > 0).then_some(now),
-            broken: unreadable > 0 || is_outdated,
+            flush_at: needs_rewrite.then_some(now),
+            broken: needs_rewrite,
             file_bytes: content.len() as u64,
             compact_bytes: COMPACT_BYTES_MIN,
             due: false,
@@ -182,6 +173,28 @@ impl Snapshot {
         self.record_progress(now, |snapshot| snapshot.known.horizon = Some(horizon));
     }
 
+    /// Whether the next run will use what is recorded now. A leave voids the file, unless the node is to rejoin.
+    pub fn is_resumable(&self) -> bool {
+        !self.leaving || self.after_leave == AfterLeave::Rejoin
+    }
+
+    /// Saves events for the next run. The next write replaces the file, so that a crash cannot leave a partial list.
+    pub fn save_unhandled(&mut self, now: Instant, events: Vec<UnhandledEvent>) {
+        self.record_progress(now, |snapshot| {
+            snapshot.broken |= !events.is_empty();
+            snapshot.known.unhandled.extend(events);
+        });
+    }
+
+    /// Returns the events that the previous run has saved, and removes them from the file immediately.
+    pub fn take_unhandled(&mut self, now: Instant) -> Vec<UnhandledEvent> {
+        if !self.known.unhandled.is_empty() {
+            self.broken = true;
+            self.flush_at = Some(now);
+        }
+        std::mem::take(&mut self.known.unhandled)
+    }
+
     /// Applies a change and schedules a write, unless this node is leaving.
     fn record(&mut self, now: Instant, change: impl FnOnce(&mut Self)) {
         if !self.leaving {
@@ -191,7 +204,7 @@ impl Snapshot {
 
     /// Like [`record`](Self::record), but a node that will rejoin also records the events that it delivers while it leaves.
     fn record_progress(&mut self, now: Instant, change: impl FnOnce(&mut Self)) {
-        if !self.leaving || self.after_leave == AfterLeave::Rejoin {
+        if self.is_resumable() {
             change(self);
             if !self.due && self.flush_at.is_none() && self.has_news() {
                 self.flush_at = Some(now + self.flush_interval);
@@ -339,8 +352,7 @@ impl Snapshot {
                 "#cursor: {origin:016x} {seq} {unix_seconds} {sender}"
             );
         }
-        let has_cursors = known.horizon.is_some() || !known.cursors.is_empty();
-        if has_cursors && known.cursor_clock < known.clocks.event {
+        if known.has_delivery_state() && known.cursor_clock < known.clocks.event {
             let _ = writeln!(self.pending, "#cursor-clock: {}", known.clocks.event);
             self.known.cursor_clock = known.clocks.event;
         }
@@ -380,6 +392,9 @@ impl Snapshot {
         self.moved_cursors = self.known.cursors.keys().copied().collect();
         (self.horizon_written, self.known.cursor_clock) = (None, 0);
         self.write_clocks();
+        for event in &self.known.unhandled {
+            event.write(&mut self.pending);
+        }
         if self.leaving {
             self.pending.push_str("leave\n");
         }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use super::EventScript;
 use crate::model::Event;
+use crate::serf::UnhandledEvent;
 
 /// An event with handlers that have not started.
 #[derive(Debug)]
@@ -17,6 +18,24 @@ struct Pending {
     event: Arc<Event>,
     /// The commands still to start. `None` until the event is first considered, because a reload may change the handlers.
     commands: Option<VecDeque<Arc<str>>>,
+    /// The [IDs](command_id) of the commands that have started, in this run of the agent or in an earlier one.
+    started: Vec<u32>,
+}
+
+impl Pending {
+    /// The commands that match the event and have not started.
+    fn commands(&mut self, scripts: &[EventScript]) -> &VecDeque<Arc<str>> {
+        self.commands.get_or_insert_with(|| {
+            let mut commands = matching_commands(scripts, &self.event);
+            // A command that is configured twice runs twice, so each ID cancels only one entry.
+            for id in &self.started {
+                if let Some(index) = commands.iter().position(|other| command_id(other) == *id) {
+                    commands.remove(index);
+                }
+            }
+            commands
+        })
+    }
 }
 
 /// A command that could start now. It is valid until the queue changes.
@@ -53,19 +72,39 @@ impl Queue {
         self.pending.front().map(|pending| pending.sequence)
     }
 
-    /// Appends an event. Without `commands`, its handlers are looked up when it is first considered.
+    /// Appends an event. Without `commands`, its handlers are looked up when it is first considered, except for those in `started`.
     pub(super) fn push(
         &mut self,
         sequence: u64,
         event: Event,
         commands: Option<VecDeque<Arc<str>>>,
+        started: Vec<u32>,
     ) {
         self.bytes += event_bytes(&event);
         self.pending.push_back(Pending {
             sequence,
             event: Arc::new(event),
             commands,
+            started,
         });
+    }
+
+    /// Removes and returns all user events, oldest first.
+    pub(super) fn take_user_events(&mut self) -> Vec<UnhandledEvent> {
+        let mut taken = Vec::new();
+        self.pending.retain_mut(|pending| {
+            let Event::User(event) = &*pending.event else {
+                return true;
+            };
+            self.bytes -= event_bytes(&pending.event);
+            taken.push(UnhandledEvent {
+                event: event.clone(),
+                started_handlers: std::mem::take(&mut pending.started),
+            });
+            false
+        });
+        self.rewind();
+        taken
     }
 
     pub(super) fn drop_oldest(&mut self) -> Option<Arc<Event>> {
@@ -87,14 +126,15 @@ impl Queue {
         is_busy: impl Fn(&str, &Event) -> bool,
     ) -> Option<Candidate> {
         while let Some(pending) = self.pending.get_mut(self.skipped) {
-            let event = &pending.event;
-            let commands = pending
-                .commands
-                .get_or_insert_with(|| matching_commands(scripts, event));
-            if let Some(index) = commands.iter().position(|command| !is_busy(command, event)) {
+            let (sequence, event) = (pending.sequence, Arc::clone(&pending.event));
+            let commands = pending.commands(scripts);
+            if let Some(index) = commands
+                .iter()
+                .position(|command| !is_busy(command, &event))
+            {
                 return Some(Candidate {
-                    sequence: pending.sequence,
-                    event: Arc::clone(event),
+                    sequence,
+                    event,
                     command: Arc::clone(&commands[index]),
                     index,
                 });
@@ -110,11 +150,14 @@ impl Queue {
 
     /// Removes the command that [`peek`](Self::peek) has just returned.
     pub(super) fn take(&mut self, candidate: &Candidate) {
-        let pending = self.pending.get_mut(self.skipped);
-        if let Some(commands) = pending.and_then(|pending| pending.commands.as_mut()) {
+        if let Some(pending) = self.pending.get_mut(self.skipped)
+            && let Some(commands) = &mut pending.commands
+        {
             commands.remove(candidate.index);
             if commands.is_empty() {
                 self.remove(self.skipped);
+            } else {
+                pending.started.push(command_id(&candidate.command));
             }
         }
     }
@@ -124,6 +167,11 @@ impl Queue {
             self.bytes -= event_bytes(&pending.event);
         }
     }
+}
+
+/// Identifies a command across restarts, whatever its position in the configuration.
+fn command_id(command: &str) -> u32 {
+    crc32fast::hash(command.as_bytes())
 }
 
 /// The commands of the handlers that match `event`, in the order of the configuration.

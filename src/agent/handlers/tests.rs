@@ -423,3 +423,27 @@ fn query_outcome_mentions_the_handler_timeout() {
     let expected = QueryOutcome::failed("signal 15 after exceeding handler_timeout");
     assert_eq!(scene.outcomes(), [expected]);
 }
+
+#[test]
+fn restored_events_run_only_the_handlers_that_have_not_started() {
+    let mut before = Scene::new(&["user=twice", "user=twice", "user=last"]);
+    before.user("a");
+    before.user("b");
+    before.handlers.start_draining();
+    let unhandled = before.handlers.take_unhandled();
+    assert_eq!(before.handlers.queued_bytes(), 0);
+    assert!(!before.handlers.is_drained());
+    before.end(0);
+    assert_eq!(before.started(), ["twice a"]);
+    assert!(before.handlers.is_drained());
+
+    // The order of the configuration has changed meanwhile.
+    let mut after = Scene::new(&["user=last", "user=twice", "user=twice"]);
+    after.handlers.restore(after.now, unhandled);
+    after.user("c");
+    (0..5).for_each(|job| after.end(job));
+    let expected = [
+        "last a", "twice a", "last b", "twice b", "twice b", "last c",
+    ];
+    assert_eq!(after.started(), expected);
+}

@@ -59,10 +59,15 @@ impl<C: Cluster> Server<C> {
             || self.handle.is_stopping() && self.life == ShutdownState::Serving
             || matches!(self.life, ShutdownState::Stopping { .. })
                 && !self.is_stop_deferred
-                && !self.node.connections().has_waiting()
+                && !self.has_unsent_output()
             || self.node.has_work()
             || files.is_some_and(|files| files.is_pending(self.node.cluster()))
             || self.may_accept(now)
+    }
+
+    /// Whether clients or other members are still owed output, which shutdown waits for.
+    fn has_unsent_output(&self) -> bool {
+        self.node.connections().has_waiting() || self.node.cluster().has_unsent_events()
     }
 
     /// Whether a connection may be pending and can be accepted. At the file descriptor limit, the event loop sleeps until a
@@ -356,8 +361,7 @@ impl<C: Cluster> Server<C> {
             ShutdownState::Serving | ShutdownState::Stopped => return,
             ShutdownState::Stopping { .. } if self.is_stop_deferred => return,
             ShutdownState::Stopping { until }
-                if (self.node.connections().has_waiting() || self.node.has_unseen_events())
-                    && now < until =>
+                if (self.has_unsent_output() || self.node.has_unseen_events()) && now < until =>
             {
                 return;
             }

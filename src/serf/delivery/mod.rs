@@ -130,6 +130,10 @@ impl Delivery {
         self.is_stopped = true;
     }
 
+    pub(super) const fn is_stopped(&self) -> bool {
+        self.is_stopped
+    }
+
     /// Bounds the number of origins, and records changes in the snapshot. Call it after every input.
     pub(super) fn persist(&mut self, cx: &Context, snapshot: Option<&mut Snapshot>) {
         let forgotten = self.inbox.forget_idle(cx);

@@ -9,6 +9,9 @@
 //! #cursor: ID N TIME NAME  the last event of an origin that was delivered, and when it was sent (Unix seconds)
 //! #horizon: TIME           events from before this time are stale (Unix milliseconds)
 //! #cursor-clock: N         the cursors are up to date with this event-clock; a higher one means that Serf has run since
+//! #unhandled: N C H NAME PAYLOAD
+//!                          a user event that was queued for handlers at shutdown: Lamport time, coalesce flag (0 or 1), IDs of
+//!                          the handlers that have started (comma-separated), and the name and payload in base64
 //! leave                    the node has left; the lines before are void
 //! #run and #end            startup and clean shutdown; a run without #end has crashed
 //! # …                      ignored, as are `coordinate:` lines of old agents
@@ -18,14 +21,24 @@
 //! whole cluster, they are the only nodes to contact.
 
 use std::collections::BTreeMap;
+use std::fmt::Write as _;
 use std::net::SocketAddr;
 
-use crate::model::NodeName;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use log::warn;
+
+use crate::gossip::codec::packet::PACKET_BYTES_MAX;
+use crate::model::{NodeName, UserEvent};
 use crate::util::lossless;
 use crate::why::LastRun;
 
 /// Longer lines are invalid: the longest name that fits into a gossip packet is far shorter.
 pub(super) const LINE_BYTES_MAX: usize = 4096;
+/// The limit for a line with an event, which can be as large as a packet before it is encoded.
+const EVENT_LINE_BYTES_MAX: usize = 2 * PACKET_BYTES_MAX;
+/// The key of a line with an [`UnhandledEvent`].
+const UNHANDLED: &str = "#unhandled";
 /// Marks a startup.
 pub(super) const RUN: &str = "#run";
 /// Marks a clean shutdown.
@@ -96,6 +109,52 @@ pub struct SavedCursor {
     pub sender: NodeName,
 }
 
+/// A user event that was delivered, but that the application had not finished handling when the node stopped.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UnhandledEvent {
+    /// The event.
+    pub event: UserEvent,
+    /// The handlers that have already started for the event, and must not run again. The application chooses these IDs.
+    pub started_handlers: Vec<u32>,
+}
+
+impl UnhandledEvent {
+    /// Appends the event's line.
+    pub(super) fn write(&self, out: &mut String) {
+        let event = &self.event;
+        let started: Vec<_> = self.started_handlers.iter().map(u32::to_string).collect();
+        // Writing to a `String` cannot fail.
+        let _ = writeln!(
+            out,
+            "{UNHANDLED}: {} {} {} {} {}",
+            event.ltime,
+            u8::from(event.coalesce),
+            started.join(","),
+            BASE64.encode(lossless::to_bytes(&event.name)),
+            BASE64.encode(&event.payload),
+        );
+    }
+
+    fn parse(value: &str) -> Option<Self> {
+        let mut fields = value.split(' ');
+        let ltime = fields.next()?.parse().ok()?;
+        let coalesce = fields.next()? == "1";
+        let started = fields.next()?.split_terminator(',');
+        let started_handlers = started.map(|id| id.parse().ok()).collect::<Option<_>>()?;
+        let name = BASE64.decode(fields.next()?).ok()?;
+        let event = UserEvent {
+            ltime,
+            name: lossless::from_bytes(&name).into_owned(),
+            payload: BASE64.decode(fields.next()?).ok()?,
+            coalesce,
+        };
+        Some(Self {
+            event,
+            started_handlers,
+        })
+    }
+}
+
 /// The content of a snapshot.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Recovered {
@@ -109,6 +168,8 @@ pub struct Recovered {
     pub cursors: BTreeMap<u64, SavedCursor>,
     /// The time before which events are stale, in milliseconds since the Unix epoch.
     pub horizon: Option<u64>,
+    /// The events that were queued for handlers at shutdown, oldest first.
+    pub unhandled: Vec<UnhandledEvent>,
     /// The event clock with which `cursors` are up to date.
     pub(super) cursor_clock: u64,
     /// Number of other nodes that were alive when this node left, unless this node has joined a cluster since.
@@ -116,25 +177,53 @@ pub struct Recovered {
 }
 
 impl Recovered {
-    /// Parses a file. Also returns the number of malformed lines, which are skipped.
-    pub(super) fn parse(content: &[u8], after_leave: AfterLeave) -> (Self, usize) {
-        let mut known = Self::default();
-        let mut unreadable = 0;
+    /// Parses a file. Also returns whether the file must be rewritten, because it has malformed or obsolete lines.
+    pub(super) fn parse(content: &[u8], after_leave: AfterLeave) -> (Self, bool) {
+        let mut state = Self::default();
+        let (mut malformed, mut saved_events) = (0, 0);
         for line in content.split_inclusive(|byte| *byte == b'\n') {
-            // After a power failure the file can contain megabytes of zeros.
+            // After a power failure, the file can contain megabytes of zeros.
             let zeros = line.iter().take_while(|byte| **byte == 0).count();
             let (_, line) = line.split_at(zeros);
-            let understood = line.len() <= LINE_BYTES_MAX
+            let is_event = line.starts_with(UNHANDLED.as_bytes());
+            let bytes_max = if is_event {
+                EVENT_LINE_BYTES_MAX
+            } else {
+                LINE_BYTES_MAX
+            };
+            let is_valid = line.len() <= bytes_max
                 && line
                     .strip_suffix(b"\n")
-                    .is_some_and(|line| known.apply(&lossless::from_bytes(line), after_leave));
-            unreadable += usize::from(!understood || zeros > 0);
+                    .is_some_and(|line| state.apply(&lossless::from_bytes(line), after_leave));
+            malformed += usize::from(!is_valid || zeros > 0);
+            saved_events += usize::from(is_event);
         }
         // One of the entries is the local node.
-        if known.alive.len() > 1 {
-            known.left_behind = 0;
+        if state.alive.len() > 1 {
+            state.left_behind = 0;
         }
-        (known, unreadable)
+        // Serf keeps the comments when it appends to the file, but has then delivered events that the cursors do not cover.
+        let is_outdated = state.has_delivery_state() && state.clocks.event > state.cursor_clock;
+        if is_outdated {
+            state.cursors.clear();
+            state.unhandled.clear();
+            state.horizon = None;
+        }
+        if malformed > 0 {
+            warn!("serf: Ignoring {malformed} malformed lines in the snapshot");
+        }
+        let discarded = saved_events - state.unhandled.len();
+        if discarded > 0 {
+            warn!(
+                "serf: Lost {discarded} events that the snapshot had saved for handlers: the node has left, a Serf agent has used the file, or the file is damaged"
+            );
+        }
+        (state, malformed > 0 || is_outdated || discarded > 0)
+    }
+
+    /// Whether there is any state that only holds for the event clock in `cursor_clock`.
+    pub(super) fn has_delivery_state(&self) -> bool {
+        self.horizon.is_some() || !self.cursors.is_empty() || !self.unhandled.is_empty()
     }
 
     /// All nodes except `name`, with alive nodes first.
@@ -162,6 +251,10 @@ impl Recovered {
                 };
             }
             "leave" | "coordinate" => {}
+            UNHANDLED => {
+                let event = UnhandledEvent::parse(value);
+                return event.map(|event| self.unhandled.push(event)).is_some();
+            }
             "#cursor" => return self.apply_cursor(value).is_some(),
             "#cursor-clock" => {
                 let clock = value

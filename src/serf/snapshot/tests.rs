@@ -1,10 +1,11 @@
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use proptest::prelude::*;
 
 use super::format::LINE_BYTES_MAX;
 use super::*;
-use crate::model::Member;
+use crate::model::{Member, UserEvent};
 
 /// Written by Serf: three nodes, of which one left and one was killed.
 const SERF_SNAPSHOT: &[u8] = b"\
@@ -595,5 +596,59 @@ fn leave_voids_the_cursors_unless_the_node_will_rejoin() {
                 .map(|cursor| cursor.seq),
             seq
         );
+    }
+}
+
+fn unhandled_events() -> Vec<UnhandledEvent> {
+    let event = |ltime, name: &str, payload, started_handlers| UnhandledEvent {
+        event: UserEvent {
+            ltime,
+            name: name.to_owned(),
+            payload,
+            coalesce: ltime == 1,
+        },
+        started_handlers,
+    };
+    vec![
+        event(1, "a b\nleave", vec![0xff; 60_000], vec![0, u32::MAX]),
+        event(2, "", Vec::new(), Vec::new()),
+    ]
+}
+
+/// The file of a node that has stopped with unhandled events.
+fn file_with_unhandled_events(leaves: bool) -> Vec<u8> {
+    let mut node = Node::new(b"", AfterLeave::Rejoin);
+    node.pass_clocks([0, 2, 0, 0]);
+    if leaves {
+        node.snapshot.handle_leave(node.now);
+    }
+    node.snapshot.save_unhandled(node.now, unhandled_events());
+    node.snapshot.end(node.now);
+    node.write();
+    node.file
+}
+
+#[test]
+fn unhandled_events_are_returned_to_one_run_only() {
+    for leaves in [false, true] {
+        let mut node = Node::new(&file_with_unhandled_events(leaves), AfterLeave::Rejoin);
+        assert_eq!(node.snapshot.last_run(), LastRun::Ended);
+        assert_eq!(node.snapshot.take_unhandled(node.now), unhandled_events());
+        node.pass(Duration::ZERO);
+        assert!(!node.text().contains("#unhandled"));
+    }
+}
+
+#[test]
+fn unhandled_events_are_void_after_a_leave_or_a_run_of_serf() {
+    let serf_has_run = [
+        file_with_unhandled_events(false),
+        b"event-clock: 3\n".into(),
+    ]
+    .concat();
+    for file in [file_with_unhandled_events(true), serf_has_run] {
+        let node = Node::new(&file, AfterLeave::StayAway);
+        assert_eq!(node.snapshot.recovered().unhandled, []);
+        assert!(!node.text().contains("#unhandled"));
     }
 }
