@@ -156,7 +156,9 @@ paths:
     put: &leave
       summary: Leave the cluster and stop the agent
       responses:
-        "200": {description: The node has left}
+        "200":
+          description: The node has left. The response has a body only if no other member has confirmed the node's last user events.
+          content: {application/json: {schema: {type: object, properties: {UnconfirmedEvents: {type: integer}}}}}
         default: {$ref: "#/components/responses/Error"}
     post: *leave
   /v1/agent/force-leave/{node}:

@@ -42,8 +42,13 @@ pub(super) fn join(arguments: &Arguments) -> Result {
 }
 
 pub(super) fn leave(arguments: &Arguments) -> Result {
-    connect(arguments)?.leave()?;
+    let count = connect(arguments)?.leave()?.unconfirmed_events;
     print("Graceful leave complete");
+    if count > 0 {
+        print_error(&format!(
+            "Warning: no other member has confirmed the last {count} user events from this agent; if they matter, send them again through another node"
+        ));
+    }
     Ok(())
 }
 

@@ -1,6 +1,7 @@
 //! The request methods of [`Client`], and the decoding of their responses.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -13,13 +14,15 @@ use crate::util::sort;
 use crate::wire::rpc::{
     AuthRequest, Bytes, Command, CoordinateRequest, CoordinateResponse, EventRequest,
     ForceLeaveRequest, HandshakeRequest, JoinRequest, JoinResponse, KeyRequest, KeyResponse,
-    LogRecord, MembersFilteredRequest, MembersResponse, MonitorRequest, PROTOCOL_VERSION, Pairs,
-    Payload, QueryRequest as WireQuery, RespondRequest, StatsResponse, StopRequest, StreamRequest,
-    TagsRequest, Text,
+    LeaveResponseHeader, LogRecord, MembersFilteredRequest, MembersResponse, MonitorRequest,
+    PROTOCOL_VERSION, Pairs, Payload, QueryRequest as WireQuery, RespondRequest, StatsResponse,
+    StopRequest, StreamRequest, TagsRequest, Text,
 };
 
 /// Maximum size of a response other than a member list, in bytes. This fits a key listing for several hundred thousand nodes.
 const OTHERS_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// Longest time that an agent with default settings takes to leave a cluster of hundreds of members.
+const LEAVE_TIME_MAX: Duration = Duration::from_secs(60);
 /// Placeholder for requests without a body.
 const NONE: Option<&()> = None;
 
@@ -37,6 +40,14 @@ pub struct Joined {
     pub count: usize,
     /// The error message for the addresses that failed, if any.
     pub error: Option<String>,
+}
+
+/// The result of a leave.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Left {
+    /// Number of the agent's last user events that no other member has confirmed, and that may be lost. Serf agents report 0.
+    pub unconfirmed_events: u64,
 }
 
 impl Client {
@@ -228,12 +239,18 @@ impl Client {
         self.call(Command::Tags, Some(&request), read_nothing)
     }
 
-    /// Makes the agent leave the cluster and exit.
+    /// Makes the agent leave the cluster and exit. The request timeout is extended by a minute, because the agent waits for
+    /// other members.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails.
-    pub fn leave(&mut self) -> Result<()> {
-        self.call(Command::Leave, NONE, read_nothing)
+    pub fn leave(&mut self) -> Result<Left> {
+        let pending = self.begin(Command::Leave, NONE, |reply| {
+            let header: LeaveResponseHeader<'_> = reply.succeeded()?.body()?;
+            let unconfirmed_events = header.unconfirmed_events;
+            Ok(Left { unconfirmed_events })
+        })?;
+        self.finish_within(&pending, self.timeout.saturating_add(LEAVE_TIME_MAX))
     }
 
     /// Subscribes to events. `filter` is a comma-separated list of event filters, or empty for all events.
@@ -355,7 +372,11 @@ impl Client {
 
     /// Waits for a response, up to the request timeout.
     fn finish<T>(&mut self, pending: &Pending<T>) -> Result<T> {
-        if let Some(answer) = self.next(pending, Some(self.timeout))? {
+        self.finish_within(pending, self.timeout)
+    }
+
+    fn finish_within<T>(&mut self, pending: &Pending<T>, timeout: Duration) -> Result<T> {
+        if let Some(answer) = self.next(pending, Some(timeout))? {
             return Ok(answer);
         }
         // Keep the entry, so that a late response can still be framed correctly and discarded.

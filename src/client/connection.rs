@@ -47,7 +47,7 @@ fn first_line(bytes: &[u8]) -> Option<&str> {
 #[derive(Debug)]
 pub(super) struct Message {
     pub(super) error: Option<String>,
-    /// The encoded body, or empty if there is none.
+    /// The encoded body, or empty if there is none. The response to a leave has its fields in the header, which is stored here.
     pub(super) body: Vec<u8>,
 }
 
@@ -171,6 +171,7 @@ impl Client {
         if self.waiting_bytes > WAITING_BYTES_MAX {
             return Err(ClientError::Backlog(WAITING_BYTES_MAX));
         }
+        let mut body = Vec::new();
         let (seq, error) = match self.header.take() {
             Some(header) => header,
             None => {
@@ -183,7 +184,12 @@ impl Client {
                     line.map_or(error, |line| ClientError::Protocol(format!("{line:?}")))
                 })?;
                 let error = Some(header.error.into_owned()).filter(|error| !error.is_empty());
-                (header.seq, error)
+                let seq = header.seq;
+                let request = self.requests.get(&seq);
+                if request.is_some_and(|request| request.unanswered == Some(Command::Leave)) {
+                    body = frame;
+                }
+                (seq, error)
             }
         };
         // A message that is not the response to a pending request is a record, and records always have a body.
@@ -194,7 +200,6 @@ impl Client {
                 let is_bare = |error: &str| ERRORS_WITHOUT_BODY.contains(&error);
                 command.response_has_body() && !error.as_deref().is_some_and(is_bare)
             });
-        let mut body = Vec::new();
         if has_body {
             let Some(frame) = self.take_frame()? else {
                 self.header = Some((seq, error));

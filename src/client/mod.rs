@@ -54,7 +54,7 @@ mod reconnect;
 mod record;
 mod socket;
 
-pub use calls::{Joined, KeyReply, Stats};
+pub use calls::{Joined, KeyReply, Left, Stats};
 pub use reconnect::{ReconnectingStream, StreamUpdate};
 pub use record::{QueryReply, StreamEvent};
 

@@ -146,6 +146,9 @@ impl HttpServer {
 pub(super) fn response_to(outcome: &Outcome) -> Response {
     match outcome {
         Outcome::Done(Ok(())) | Outcome::Left => Response::empty("200 OK"),
+        Outcome::LeftUnconfirmed { events } => {
+            Response::json(&json!({"UnconfirmedEvents": events}))
+        }
         Outcome::Done(Err(error)) => failed(error),
         Outcome::Keys { report, .. } => {
             // Report how many nodes have each key and use it as their primary key. Only a prefix of each key is exposed, which

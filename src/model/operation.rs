@@ -20,7 +20,8 @@ pub enum Operation {
         /// Whether to deliver user events from before the join.
         replay: bool,
     },
-    /// Leave the cluster gracefully. Completes with [`Outcome::Left`], which also stops the event loop.
+    /// Leave the cluster gracefully. Completes with [`Outcome::Left`] or [`Outcome::LeftUnconfirmed`], which also stop the event
+    /// loop.
     Leave,
     /// Change a failed node's status to left. Completes with [`Outcome::Done`].
     ForceLeave {
@@ -69,6 +70,11 @@ pub enum Outcome {
     Done(Result<(), ClusterError>),
     /// This node has left the cluster.
     Left,
+    /// This node has left the cluster, but no other member has confirmed its last user events, so they may be lost.
+    LeftUnconfirmed {
+        /// An upper bound on the number of events that may be lost.
+        events: u64,
+    },
     /// A join completed. Some of the addresses may have failed.
     Joined {
         /// Number of addresses that responded.

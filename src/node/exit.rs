@@ -11,6 +11,11 @@ pub const END_SIGNALS: [i32; 2] = [signal_hook::consts::SIGINT, signal_hook::con
 pub enum Exit {
     /// The node left the cluster gracefully, at the request of a client, a signal or the application.
     Left,
+    /// The node left gracefully, but no other member has confirmed its last user events, so they may be lost.
+    LeftUnconfirmed {
+        /// An upper bound on the number of events that may be lost.
+        events: u64,
+    },
     /// The node stopped without leaving, so other members will consider it failed.
     Stopped,
 }

@@ -59,7 +59,8 @@ pub enum NodeEvent {
     Output(Output),
     /// This many events were dropped because the application did not poll them in time.
     Dropped(u64),
-    /// The node has left the cluster at the request of a client or the application. The event loop is stopping.
+    /// The node has left the cluster at the request of a client or the application. The event loop is stopping. If events may
+    /// be lost, an output with [`Outcome::LeftUnconfirmed`] comes first.
     Left,
     /// One of the watched signals arrived.
     Signal(i32),
@@ -116,6 +117,8 @@ pub struct Node<C> {
     dropped: u64,
     /// Whether the node has left.
     has_left: bool,
+    /// Number of user events that no member had confirmed when the node left.
+    unconfirmed_events: u64,
     /// The reason for the node's eviction, if it was evicted.
     evicted: Option<String>,
     /// Whether a client requested the leave.
@@ -144,6 +147,7 @@ impl<C: Cluster> Node<C> {
             offered: 0,
             dropped: 0,
             has_left: false,
+            unconfirmed_events: 0,
             evicted: None,
             left_by_client: false,
             rpc_address: None,
@@ -582,6 +586,15 @@ impl<C: Cluster> Node<C> {
                 ..
             } => {
                 self.left_by_client |= asker.is_some();
+                self.tell(NodeEvent::Left);
+            }
+            Output::Completed {
+                outcome: Outcome::LeftUnconfirmed { events },
+                ..
+            } => {
+                self.left_by_client |= asker.is_some();
+                self.unconfirmed_events = events;
+                self.tell(NodeEvent::Output(output));
                 self.tell(NodeEvent::Left);
             }
             output if asker.is_none() => self.tell(NodeEvent::Output(output)),

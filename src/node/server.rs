@@ -551,10 +551,10 @@ impl<C: Cluster> Server<C> {
                 }
             }
         }
-        Ok(if self.node.has_left {
-            Exit::Left
-        } else {
-            Exit::Stopped
+        Ok(match self.node.unconfirmed_events {
+            _ if !self.node.has_left => Exit::Stopped,
+            0 => Exit::Left,
+            events => Exit::LeftUnconfirmed { events },
         })
     }
 

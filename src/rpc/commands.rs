@@ -24,8 +24,8 @@ use crate::wire::encode::{push_error_header, push_header};
 use crate::wire::rpc::{
     AuthRequest, Command, CoordinateRequest, CoordinateResponse, EventRequest, ForceLeaveRequest,
     HandshakeRequest, JoinRequest, JoinResponse, KeyRequest, KeyResponse, KeyringsInfo,
-    MonitorRequest, PROTOCOL_VERSION, Pairs, QueryRequest, RequestHeader, RespondRequest,
-    StopRequest, StreamRequest, TagsRequest, Text, push,
+    LeaveResponseHeader, MonitorRequest, PROTOCOL_VERSION, Pairs, QueryRequest, RequestHeader,
+    RespondRequest, StopRequest, StreamRequest, TagsRequest, Text, push,
 };
 
 const AUTH_INVALID: &str = "Invalid authentication token";
@@ -370,7 +370,7 @@ impl Rpc {
     ) {
         let RequestId { session: id, seq } = asker;
         let error = match outcome {
-            Outcome::Done(Ok(())) | Outcome::Left => None,
+            Outcome::Done(Ok(())) | Outcome::Left | Outcome::LeftUnconfirmed { .. } => None,
             Outcome::Done(Err(error)) => Some(error.to_string()),
             Outcome::Joined { failures, .. } => failures.as_ref().map(ToString::to_string),
             Outcome::Keys { error, .. } => error.as_ref().map(ToString::to_string),
@@ -378,9 +378,18 @@ impl Rpc {
         let session = sessions.connections.get(id);
         let is_extended = session.is_some_and(|session| session.is_extended);
         sessions.connections.append(id, |out| {
-            match error {
-                Some(error) => push_error_header(out, seq, &error),
-                None => push_header(out, seq),
+            match (error, outcome) {
+                (Some(error), _) => push_error_header(out, seq, &error),
+                // Not an error, because the node has left, and scripts that stop an agent must not fail.
+                (None, &Outcome::LeftUnconfirmed { events }) if is_extended => {
+                    let header = LeaveResponseHeader {
+                        error: Text::default(),
+                        seq,
+                        unconfirmed_events: events,
+                    };
+                    push(out, &header);
+                }
+                (None, _) => push_header(out, seq),
             }
             match (body, outcome) {
                 (Body::None, _) => {}

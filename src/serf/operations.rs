@@ -11,6 +11,7 @@ use log::warn;
 
 use super::config::encode_meta;
 use super::context::{Context, Timer};
+use super::delivery::Handover;
 use super::files::{Files, TOO_MANY_WAIT, refuse_tags, tags_fit};
 use super::member_list::LEAVE_PROPAGATE_DELAY;
 use super::members::Members;
@@ -59,10 +60,10 @@ pub(super) struct Operations {
     leave: Leave,
     /// Identifies the first step of a leave while it waits for the accepted events to be sent.
     flush: Option<BroadcastToken>,
-    /// Whether this node is leaving, and no other member has confirmed its last events.
-    has_unconfirmed_events: bool,
-    /// The wait for that confirmation.
-    handover: Option<BroadcastToken>,
+    /// While this node is leaving: how far other members have confirmed its events.
+    handover: Handover,
+    /// Identifies the last step of a leave while it waits for that confirmation.
+    handover_token: Option<BroadcastToken>,
     /// Operations that wait for a broadcast.
     waits: HashMap<BroadcastToken, (TimerKey, WaitingOperation)>,
     /// Number of waits so far, which generates the tokens.
@@ -93,6 +94,11 @@ impl Operations {
     /// Whether a graceful leave has begun.
     pub(super) fn is_leaving(&self) -> bool {
         self.leave != Leave::Alive
+    }
+
+    /// Whether a graceful leave has completed.
+    pub(super) fn has_left(&self) -> bool {
+        self.leave == Leave::Left
     }
 
     /// Number of operations.
@@ -248,16 +254,20 @@ impl Operations {
                 let deadline = cx.now + propagates;
                 self.continue_by(cx, deadline, left);
             }
-            WaitingOperation::Left(operation_id) if self.has_unconfirmed_events => {
+            WaitingOperation::Left(operation_id) if self.handover.is_in_progress => {
                 let deadline = cx.now + cx.broadcast_timeout();
                 let handover = WaitingOperation::Handover(operation_id);
-                self.handover = Some(self.continue_by(cx, deadline, handover));
+                self.handover_token = Some(self.continue_by(cx, deadline, handover));
             }
             WaitingOperation::Left(operation_id) | WaitingOperation::Handover(operation_id) => {
-                self.warn_of_unconfirmed_events();
+                self.handover.warn_if_unconfirmed();
+                let outcome = match self.handover.unconfirmed {
+                    0 => Outcome::Left,
+                    events => Outcome::LeftUnconfirmed { events },
+                };
                 self.leave = Leave::Left;
                 cx.outputs.stop_coalescing(cx.now);
-                cx.outputs.complete(operation_id, Outcome::Left);
+                cx.outputs.complete(operation_id, outcome);
             }
             WaitingOperation::Done(operation_ids, error) => {
                 let outcome = Outcome::Done(if heard { Ok(()) } else { Err(error) });
@@ -273,20 +283,11 @@ impl Operations {
         &mut self,
         cx: &mut Context,
         members: &mut Members,
-        is_pending: bool,
+        handover: Handover,
     ) {
-        self.has_unconfirmed_events = is_pending;
-        if let Some(token) = self.handover.take_if(|_| !is_pending) {
+        self.handover = handover;
+        if let Some(token) = self.handover_token.take_if(|_| !handover.is_in_progress) {
             self.handle_broadcast(cx, members, token, true);
-        }
-    }
-
-    /// Call this when a leave ends or is cut short.
-    pub(super) fn warn_of_unconfirmed_events(&self) {
-        if self.has_unconfirmed_events {
-            warn!(
-                "serf: Timed out while leaving: no member has confirmed this node's last user events, so they may be lost"
-            );
         }
     }
 

@@ -57,7 +57,10 @@ impl Pending {
                 }
             }
             Outcome::Done(Err(error)) => warn!("agent: {} failed: {error}", self.name),
-            Outcome::Done(Ok(())) | Outcome::Left | Outcome::Keys { .. } => {}
+            Outcome::Done(Ok(()))
+            | Outcome::Left
+            | Outcome::LeftUnconfirmed { .. }
+            | Outcome::Keys { .. } => {}
         }
     }
 }

@@ -294,6 +294,17 @@ messages! {
         seq: u64,
     }
 
+    /// The header of the response to [`Command::Leave`] for an extended client. That response has no body.
+    LeaveResponseHeader<'a> {
+        /// The error text; empty on success.
+        #[serde(borrow)]
+        error: Text<'a>,
+        /// Seq of the request.
+        seq: u64,
+        /// Number of the agent's last user events that no other member has confirmed.
+        unconfirmed_events: u64,
+    }
+
     /// Body of the response to [`Command::Join`].
     JoinResponse {
         /// Number of nodes that responded.

@@ -65,6 +65,26 @@ pub(super) struct DeliveryFigures {
     pub(super) syncs_failed: u64,
 }
 
+/// The state of handing this node's last events over to other members before it leaves.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Handover {
+    /// Number of events that would be lost if the node stopped now, as far as it can tell.
+    pub(super) unconfirmed: u64,
+    /// Whether a live member may still confirm those events, which makes it worth waiting.
+    pub(super) is_in_progress: bool,
+}
+
+impl Handover {
+    pub(super) fn warn_if_unconfirmed(self) {
+        let count = self.unconfirmed;
+        if count > 0 {
+            ::log::warn!(
+                "serf: No other member has confirmed the last {count} user events from this node, so they may be lost"
+            );
+        }
+    }
+}
+
 /// Sends, receives and repairs the user events of one node.
 #[derive(Debug)]
 pub(super) struct Delivery {
@@ -279,22 +299,29 @@ impl Delivery {
         self.syncs.has_met_serfling()
     }
 
-    /// Hands this node's events over to another member while the node is leaving. Returns whether the leave has to wait for that.
-    ///
-    /// Serf agents cannot confirm events, so a node that knows no other members does not wait.
-    pub(super) fn hand_over(&mut self, cx: &Context, is_leaving: bool) -> bool {
-        let has_peer =
-            || self.has_met_serfling() && cx.gossip.present() > 1 + cx.gossip.serf_agents();
-        let is_pending = is_leaving && has_peer() && !self.syncs.is_handed_over(&self.inbox);
-        self.syncs.set_handover(cx.now, is_pending);
-        is_pending
+    /// How far other members have confirmed this node's events.
+    pub(super) fn handover(&self, cx: &Context, has_failed_members: bool) -> Handover {
+        let peers = cx.gossip.present() - 1;
+        // Serf agents cannot confirm events, so for them it is enough that the events were sent.
+        let can_confirm = self.has_met_serfling() && peers > cx.gossip.serf_agents();
+        // Failed members may only be partitioned, and would have caught up from this node.
+        let is_isolated = self.has_met_serfling() && peers == 0 && has_failed_members;
+        let unconfirmed = if can_confirm || is_isolated || !cx.gossip.is_flushed(Queue::Events) {
+            self.syncs.unconfirmed_events(&self.inbox)
+        } else {
+            0
+        };
+        Handover {
+            unconfirmed,
+            is_in_progress: can_confirm && unconfirmed > 0,
+        }
     }
 
-    /// Whether this node has events that no member has confirmed, and no live member to hand them over to.
-    pub(super) fn has_stranded_events(&self, cx: &Context) -> bool {
-        self.has_met_serfling()
-            && cx.gossip.present() == 1
-            && !self.syncs.is_handed_over(&self.inbox)
+    /// Keeps syncing until another member has confirmed this node's events. Call it after every input while the node is leaving.
+    pub(super) fn hand_over(&mut self, cx: &Context, has_failed_members: bool) -> Handover {
+        let handover = self.handover(cx, has_failed_members);
+        self.syncs.set_handover(cx.now, handover.is_in_progress);
+        handover
     }
 }
 

@@ -136,7 +136,15 @@ impl Syncs {
         let is_due = self
             .compared
             .is_none_or(|(at, backoff)| at + backoff <= cx.now);
-        if inbox.log.digest(listed) == summary.digest {
+        let is_digest_equal = inbox.log.digest(listed) == summary.digest;
+        if let Some(last) = own_last(inbox) {
+            match summary.heads.iter().find(|head| head.origin == last.origin) {
+                Some(head) => self.confirm(*head),
+                None if is_digest_equal => self.confirm(last),
+                None => {}
+            }
+        }
+        if is_digest_equal {
             self.compared = None;
         } else if is_due || is_push_pull {
             let backoff = self
@@ -168,9 +176,22 @@ impl Syncs {
         }
     }
 
-    /// Whether a member has passed all events of this node.
-    pub(super) fn is_handed_over(&self, inbox: &Inbox) -> bool {
-        own_last(inbox).is_none_or(|last| self.confirmed == Some(last))
+    /// Number of this node's last events that no other member is known to have.
+    pub(super) fn unconfirmed_events(&self, inbox: &Inbox) -> u64 {
+        own_last(inbox).map_or(0, |last| {
+            let confirmed = self.confirmed.filter(|id| id.origin == last.origin);
+            last.seq.saturating_sub(confirmed.map_or(0, |id| id.seq))
+        })
+    }
+
+    /// Records that another member's cursor has reached an event of this node.
+    fn confirm(&mut self, id: EventId) {
+        if self
+            .confirmed
+            .is_none_or(|known| known.origin != id.origin || known.seq < id.seq)
+        {
+            self.confirmed = Some(id);
+        }
     }
 
     pub(super) fn poll_timeout(&self, cx: &Context, inbox: &Inbox) -> Option<Instant> {
@@ -381,7 +402,9 @@ impl Syncs {
             let request = reply.request.as_ref();
             request.is_none_or(|request| request.cursor(last.origin) >= Some(last.seq))
         };
-        self.confirmed = attempt.own_last.filter(has_passed).or(self.confirmed);
+        if let Some(last) = attempt.own_last.filter(has_passed) {
+            self.confirm(last);
+        }
         if attempt.may_continue && reply.request.is_some() {
             self.open(cx, attempt.peer, reply.request);
         }
