@@ -92,6 +92,20 @@ fn events_and_queries_reach_all_spokes() {
     }
 }
 
+/// Spokes never exchange a packet, so they learn from the hub that none of them is a Serf agent.
+#[test]
+fn spoke_is_not_held_to_the_rate_for_serf_agents() {
+    let mut world = star(80, 6);
+    world.run(60 * SECOND);
+    for _ in 0..2000 {
+        let accepted = world.with(1, |serf, now| serf.user_event(now, "load", &[0; 64], false));
+        accepted.unwrap();
+        world.run(SECOND / 1000);
+    }
+    world.run(5 * SECOND);
+    assert_eq!(heard(&mut world, "load"), [2000; 6]);
+}
+
 /// How many suspicions of itself a node has refuted.
 fn refuted(world: &World, node: usize) -> u64 {
     let mut refuted = None;

@@ -37,6 +37,8 @@ pub enum RecordType {
     KeyringPersisted = 4,
     /// In the payload of a `_serf_ping` query: a request for diagnostics, with a part of the member's name.
     Diagnose = 5,
+    /// In an alive message or a node of a push/pull: the node runs serfling.
+    Serfling = 6,
     // Event delivery.
     /// In an event: its origin and sequence number.
     EventId = 16,

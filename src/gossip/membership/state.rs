@@ -317,8 +317,10 @@ impl Members {
             self.peers_active += 1;
             let mut node = Node::new(info, alive.incarnation);
             node.long_addr = alive.has_long_addr();
+            let id = self.nodes.insert(rng, node);
+            self.nodes.set_marked(id, alive.extensions.is_serfling);
             return Ok(Change::Lives {
-                id: self.nodes.insert(rng, node),
+                id,
                 returned: true,
                 updated: false,
                 moved_from: None,
@@ -326,6 +328,12 @@ impl Members {
         };
         if id == LOCAL {
             return self.apply_alive_about_self(alive, addr);
+        }
+        let is_current =
+            |node: &Node| node.incarnation == alive.incarnation && node.info.socket_addr() == addr;
+        if alive.extensions.is_serfling && node.is_some_and(is_current) {
+            // The first copy of this claim came through a Serf agent, which dropped the mark.
+            self.nodes.set_marked(id, true);
         }
         let node = self.nodes.get(id).ok_or(Change::Nothing)?;
         let returned = node.is_gone();
@@ -355,6 +363,8 @@ impl Members {
             node.long_addr = alive.has_long_addr();
             node.is_back |= has_failed && trust == Trust::Hearsay;
         }
+        // A new incarnation may be a rollback to Serf, so the old mark does not carry over.
+        self.nodes.set_marked(id, alive.extensions.is_serfling);
         self.nodes.set_incarnation(id, alive.incarnation);
         self.nodes.set_state(now, id, NodeState::Alive);
         self.peers_active += usize::from(returned);

@@ -21,7 +21,7 @@ use rand::seq::SliceRandom;
 use slab::Slab;
 
 use crate::gossip::codec::extension::Extensions;
-use crate::gossip::codec::message::{Claim, NodeState, Versions};
+use crate::gossip::codec::message::{Claim, ClaimExtensions, NodeState, Versions};
 use crate::model::NodeInfo;
 use crate::util::lossless;
 
@@ -75,6 +75,9 @@ pub(crate) struct Node {
     pub(crate) incarnation: u32,
     pub(crate) state: NodeState,
     implementation: Implementation,
+    /// Whether claims about the node carry the serfling mark. Unlike `implementation`, the mark also arrives through other members,
+    /// so it covers nodes that this node cannot reach.
+    is_marked: bool,
     /// Whether the node is *verified*: it has answered a challenge of this node, or is this node. Unverified nodes may be spoofed.
     pub(crate) answered: bool,
     /// The number of the first [broadcast](crate::gossip::dissemination) after the node joined or
@@ -95,6 +98,7 @@ impl Node {
             incarnation,
             state: NodeState::Alive,
             implementation: Implementation::Unknown,
+            is_marked: false,
             answered: false,
             since: 0,
             is_back: false,
@@ -135,6 +139,16 @@ impl Node {
     /// Whether the node is live, and its implementation is not known yet.
     pub(crate) fn is_unidentified(&self) -> bool {
         self.implementation == Implementation::Unknown && !self.is_gone()
+    }
+
+    /// Whether the node is live, and neither its own messages nor the claims about it rule out that it is a Serf agent.
+    const fn may_be_serf_agent(&self) -> bool {
+        match self.implementation {
+            _ if self.is_gone() => false,
+            Implementation::Unknown => !self.is_marked,
+            Implementation::Serf => true,
+            Implementation::Serfling => false,
+        }
     }
 
     /// The node's summand in the [digest](crate::gossip::anti_entropy::digest); 0 if it has departed.
@@ -182,6 +196,10 @@ impl Node {
             port: self.info.port,
             meta: self.info.meta(),
             versions: Some(self.versions()),
+            extensions: ClaimExtensions {
+                is_serfling: self.is_marked,
+                ..ClaimExtensions::default()
+            },
             ..Claim::default()
         }
     }
@@ -207,6 +225,8 @@ struct Totals {
     serf_agents: usize,
     /// Live members whose implementation is unknown.
     unidentified: usize,
+    /// Live members that may be Serf agents.
+    possible_serf_agents: usize,
     /// Wrapping sum of [`Node::hash`].
     hash: u32,
 }
@@ -220,6 +240,7 @@ impl Totals {
                 node.implementation == Implementation::Serf && !node.is_gone(),
             ),
             unidentified: usize::from(node.is_unidentified()),
+            possible_serf_agents: usize::from(node.may_be_serf_agent()),
             hash: node.hash(),
         }
     }
@@ -230,6 +251,8 @@ impl Totals {
         self.unverified_bytes = self.unverified_bytes + new.unverified_bytes - old.unverified_bytes;
         self.serf_agents = self.serf_agents + new.serf_agents - old.serf_agents;
         self.unidentified = self.unidentified + new.unidentified - old.unidentified;
+        self.possible_serf_agents =
+            self.possible_serf_agents + new.possible_serf_agents - old.possible_serf_agents;
         self.hash = self.hash.wrapping_add(new.hash).wrapping_sub(old.hash);
     }
 }
@@ -280,6 +303,7 @@ impl NodeTable {
         let mut local = Node::new(info, 1);
         local.answered = true;
         local.implementation = Implementation::Serfling;
+        local.is_marked = true;
         Self {
             totals: Totals::of(&local),
             local,
@@ -360,20 +384,28 @@ impl NodeTable {
         self.totals.unidentified
     }
 
-    /// Whether a live member is a Serf agent or has not been identified yet.
+    /// Whether a live member is a Serf agent, or is unidentified and lacks the serfling mark.
     pub(crate) const fn may_have_serf_agents(&self) -> bool {
-        self.totals.serf_agents + self.totals.unidentified > 0
+        self.totals.possible_serf_agents > 0
     }
 
     /// Records which program another node runs.
     pub(crate) fn set_implementation(&mut self, id: NodeId, implementation: Implementation) {
+        let state = (implementation, implementation == Implementation::Serfling);
         if id != LOCAL
             && self
                 .get(id)
-                .is_some_and(|node| node.implementation != implementation)
+                .is_some_and(|node| (node.implementation, node.is_marked) != state)
         {
-            self.update(id, |node| node.implementation = implementation);
+            self.update(id, |node| (node.implementation, node.is_marked) = state);
         }
+    }
+
+    /// Sets or removes the serfling mark of another node, as a claim reports it. The node's own messages take precedence over a mark.
+    pub(crate) fn set_marked(&mut self, id: NodeId, is_marked: bool) {
+        self.update(id, |node| {
+            node.is_marked = is_marked && node.implementation != Implementation::Serf;
+        });
     }
 
     /// Changes a node and keeps the table's totals consistent.

@@ -173,7 +173,7 @@ impl Gossip {
     }
 
     fn note_suspected(&mut self, claim: &Claim<'_>) {
-        let by = Observation::Suspected((&*claim.from).into(), claim.tcp);
+        let by = Observation::Suspected((&*claim.from).into(), claim.extensions.tcp);
         self.cx.record(&self.members, &claim.node, by);
     }
 
@@ -257,10 +257,8 @@ impl Gossip {
     /// Suspects another node.
     pub(crate) fn suspect(&mut self, name: &str, incarnation: u32, tcp: TcpOutcome) {
         let me = self.members.name.clone();
-        let suspect = Claim {
-            tcp,
-            ..Claim::suspect(name, incarnation, &me)
-        };
+        let mut suspect = Claim::suspect(name, incarnation, &me);
+        suspect.extensions.tcp = tcp;
         self.handle_claim(&suspect, Trust::Hearsay, Rebroadcast::All);
     }
 

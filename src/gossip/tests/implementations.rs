@@ -71,3 +71,26 @@ fn only_serfling_members_receive_ack_records() {
         assert_eq!(marks(&scene), expected_marks);
     }
 }
+
+#[test]
+fn mark_in_alive_claims_rules_out_a_serf_agent_until_the_member_shows_otherwise() {
+    let mut scene = Scene::new();
+    let receive_alive = |scene: &mut Scene, incarnation, is_marked| {
+        let mut claim = alive("n2", 2, incarnation);
+        claim.extensions.is_serfling = is_marked;
+        scene.hear(&Message::Claim(claim));
+        scene.gossip.may_have_serf_agents()
+    };
+    // Copies of one claim arrive through Serf agents and through serfling nodes.
+    assert!(receive_alive(&mut scene, 1, false));
+    assert!(!receive_alive(&mut scene, 1, true));
+    assert!(!receive_alive(&mut scene, 1, false));
+    // A rollback to Serf is not undone by an outdated claim.
+    assert!(receive_alive(&mut scene, 2, false));
+    assert!(receive_alive(&mut scene, 1, true));
+    assert!(!receive_alive(&mut scene, 3, true));
+
+    let (to, seq) = next_probe(&mut scene);
+    ack_from(&mut scene, to, seq, Extensions::default());
+    assert!(receive_alive(&mut scene, 4, true));
+}

@@ -73,10 +73,38 @@ pub struct Claim<'a> {
     /// Protocol versions of the node; `None` for very old nodes, which don't send them.
     #[serde(rename = "Vsn", deserialize_with = "versions")]
     pub versions: Option<Versions>,
-    /// The outcome of the TCP ping, so that every member can diagnose the failure. Sent as an extension record in suspect
-    /// messages only.
-    #[serde(rename = "X", deserialize_with = "tcp")]
+    /// The extension records.
+    #[serde(rename = "X")]
+    pub extensions: ClaimExtensions,
+}
+
+/// The extension records of a [`Claim`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ClaimExtensions {
+    /// In suspect messages: the outcome of the TCP ping, so that every member can diagnose the failure.
     pub tcp: TcpOutcome,
+    /// In alive messages and push/pulls: the node runs serfling. Serf agents drop this mark when they pass a claim on, so its
+    /// absence proves nothing.
+    pub is_serfling: bool,
+}
+
+impl From<Extensions<'_>> for ClaimExtensions {
+    /// A TCP outcome from a later version reads as no outcome.
+    fn from(records: Extensions<'_>) -> Self {
+        let code = records.get(RecordType::TcpOutcome).and_then(<[u8]>::first);
+        Self {
+            tcp: code.map_or(TcpOutcome::NotAttempted, |code| {
+                TcpOutcome::from_code(*code)
+            }),
+            is_serfling: records.get(RecordType::Serfling).is_some(),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for ClaimExtensions {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Extensions::deserialize(deserializer).map(Self::from)
+    }
 }
 
 impl<'a> Claim<'a> {
@@ -124,7 +152,11 @@ impl<'a> Claim<'a> {
             NodeState::Dead | NodeState::Left => MessageType::Dead,
         };
         let mut writer = begin(kind, out);
-        let reason = self.tcp.code().filter(|_| kind == MessageType::Suspect);
+        let reason = self
+            .extensions
+            .tcp
+            .code()
+            .filter(|_| kind == MessageType::Suspect);
         writer.map(if reason.is_some() { 4 } else { 3 });
         writer.word("From").text(&self.from);
         writer.word("Incarnation").uint(self.incarnation.into());
@@ -179,6 +211,7 @@ impl<'a> Claim<'a> {
                             claim.node = lossless::from_bytes(bytes);
                         }
                         b"Vsn" => claim.versions = Some(Versions::from_bytes(bytes)?),
+                        b"X" => claim.extensions = Extensions::new(bytes).into(),
                         _ => return None,
                     }
                 }
@@ -193,7 +226,13 @@ impl<'a> Claim<'a> {
     }
 
     fn describe(&self, mut writer: RawWriter<'_>, is_listed: bool) {
-        writer.map(if is_listed { 7 } else { 6 }).word("Addr");
+        let is_marked = self.extensions.is_serfling;
+        writer.map(match (is_listed, is_marked) {
+            (false, false) => 6,
+            (true, true) => 8,
+            _ => 7,
+        });
+        writer.word("Addr");
         write_addr(&mut writer, self.addr);
         writer.word("Incarnation").uint(self.incarnation.into());
         writer.word("Meta").bytes_or_nil(self.meta);
@@ -208,6 +247,9 @@ impl<'a> Claim<'a> {
             Some(versions) => writer.bytes(&versions.to_bytes()),
             None => writer.nil(),
         };
+        if is_marked {
+            Extensions::new(&[RecordType::Serfling.into(), 0]).write(&mut writer);
+        }
     }
 
     /// Whether the claimed state is alive or suspect.
@@ -261,15 +303,6 @@ impl Versions {
     }
 }
 
-/// Decodes the TCP outcome among the extension records. A code from a later version reads as no outcome.
-fn tcp<'de, D: Deserializer<'de>>(deserializer: D) -> Result<TcpOutcome, D::Error> {
-    let value = Extensions::deserialize(deserializer)?.get(RecordType::TcpOutcome);
-    let code = value.and_then(<[u8]>::first);
-    Ok(code.map_or(TcpOutcome::NotAttempted, |code| {
-        TcpOutcome::from_code(*code)
-    }))
-}
-
 fn versions<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Versions>, D::Error> {
     let bytes = bytes(deserializer)?;
     // Serf agents read six bytes from any non-empty value.
@@ -296,7 +329,7 @@ mod tests {
         fn fast_path_matches_general_decoder(
             (name, meta) in ("\\PC{0,40}", proptest::collection::vec(any::<u8>(), 0..60)),
             (incarnation, port, addr) in (any::<u32>(), any::<u16>(), any::<IpAddr>()),
-            is_listed: bool,
+            (is_listed, is_serfling) in any::<(bool, bool)>(),
             change in proptest::option::of((any::<proptest::sample::Index>(), any::<u8>())),
         ) {
             let claim = Claim {
@@ -306,6 +339,7 @@ mod tests {
                 node: Cow::Borrowed(&name),
                 meta: &meta,
                 versions: Some(Versions::CURRENT),
+                extensions: ClaimExtensions { is_serfling, ..ClaimExtensions::default() },
                 ..Claim::default()
             };
             let mut bytes = Vec::new();
