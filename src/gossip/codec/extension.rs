@@ -58,6 +58,8 @@ pub enum RecordType {
     EventsWanted = 23,
     /// In a Serf state: the events are meant for a Serf agent, and some have had their IDs removed.
     IdsStripped = 24,
+    /// In a Serf state or a challenge response: the age and Lamport time of a recent query.
+    RecentQuery = 25,
     // Queries.
     /// In a query: the sender wants the outcome on every targeted node.
     OutcomeRequest = 32,

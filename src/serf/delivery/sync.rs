@@ -444,7 +444,7 @@ impl Syncs {
             self.batch_bytes / 2
         };
         self.batch_bytes = batch_bytes.clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX);
-        history.handle_floors(cx.now, response.floors, Evidence::Verified);
+        history.handle_floors(cx.now, &response.floors, Evidence::Verified);
         inbox.handle_contact(cx);
         exchange::apply(cx, inbox, history, (&message.from, asked_at), response)
     }

@@ -8,7 +8,7 @@ use super::log::OriginId;
 use crate::gossip::codec::extension::{Extensions, RecordType, push_record};
 use crate::gossip::codec::message::NAME_BYTES_MAX;
 use crate::serf::message::records::{push_numbers, read_numbers};
-use crate::serf::presence::Floors;
+use crate::serf::presence::{Floors, QUERY_SAMPLES_MAX, QuerySample};
 use crate::util::lossless;
 use crate::util::msgpack::RawWriter;
 use crate::util::msgpack::frame::split_text;
@@ -161,6 +161,7 @@ mod item {
     pub(super) const RESPONSE: u8 = 5;
     pub(super) const OFFER: u8 = 6;
     pub(super) const EVENT: u8 = 7;
+    pub(super) const RECENT_QUERY: u8 = 8;
 }
 
 /// Writes items: a type byte and a MessagePack string, which holds numbers and then, optionally, a string.
@@ -211,9 +212,12 @@ impl<'a> SyncMessage<'a> {
             }
         }
         if let Some(response) = &self.response {
-            let Floors { event, query } = response.floors;
+            let Floors { event, query, .. } = response.floors;
             let numbers = [response.nonce, event, query, response.is_truncated.into()];
             writer.push(item::RESPONSE, &numbers, None);
+            for sample in &response.floors.recent_queries {
+                writer.push(item::RECENT_QUERY, &[sample.age, sample.ltime], None);
+            }
             for offer in &response.offers {
                 let numbers = [
                     offer.origin,
@@ -273,10 +277,21 @@ impl<'a> SyncMessage<'a> {
                 let [nonce, event, query, is_truncated] = read_numbers(value)?;
                 self.response = Some(Response {
                     nonce,
-                    floors: Floors { event, query },
+                    floors: Floors {
+                        event,
+                        query,
+                        ..Floors::default()
+                    },
                     is_truncated: is_truncated != 0,
                     ..Response::default()
                 });
+            }
+            item::RECENT_QUERY => {
+                let [age, ltime] = read_numbers(value)?;
+                let samples = &mut self.response.as_mut()?.floors.recent_queries;
+                if samples.len() < QUERY_SAMPLES_MAX {
+                    samples.push(QuerySample { age, ltime });
+                }
             }
             item::OFFER => {
                 let ([origin, last, first_retained, base, base_age], name) =
@@ -321,7 +336,11 @@ mod tests {
             }),
             response: Some(Response {
                 nonce: 6,
-                floors: Floors { event: 7, query: 8 },
+                floors: Floors {
+                    event: 7,
+                    query: 8,
+                    recent_queries: vec![QuerySample { age: 15, ltime: 3 }],
+                },
                 is_truncated: true,
                 offers: vec![Offer {
                     origin: 9,
@@ -339,7 +358,7 @@ mod tests {
     #[test]
     fn sync_message_matches_its_test_vector() {
         let bytes = b"\x01\xa2\xa1a\x02\xa2\xa1b\x03\xa3\x01\x02\x03\x04\xa2\x04\x05\
-            \x05\xa4\x06\x07\x08\x01\x06\xa7\x09\x0c\x0a\x0b\x0d\xa1c\x07\xa3\x0e\xa1e";
+            \x05\xa4\x06\x07\x08\x01\x08\xa2\x0f\x03\x06\xa7\x09\x0c\x0a\x0b\x0d\xa1c\x07\xa3\x0e\xa1e";
         assert_eq!(message().encode(), bytes);
         let with_unknown_item = [&b"\x63\xa1x"[..], bytes].concat();
         assert_eq!(SyncMessage::decode(&with_unknown_item), Some(message()));
