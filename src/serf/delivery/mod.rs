@@ -94,7 +94,9 @@ pub(super) struct Delivery {
     started_unix: Option<Millis>,
     /// For how long the machine had been suspended before this node started.
     suspended_at_start: Duration,
+    /// The time of the last input, with and without the time for which the machine was suspended.
     last_input: Millis,
+    last_instant: Option<Instant>,
     summarized_at: Option<Instant>,
     /// The node is shutting down. Events are left for its next run.
     is_stopped: bool,
@@ -138,6 +140,7 @@ impl Delivery {
             started_unix,
             suspended_at_start: config.suspended_time.map_or(Duration::ZERO, |time| time()),
             last_input: 0,
+            last_instant: None,
             summarized_at: None,
             is_stopped: false,
             records: Vec::new(),
@@ -391,12 +394,15 @@ impl Delivery {
         Duration::from_millis(delay).saturating_sub(cx.gossip.timing().probe_interval)
     }
 
-    /// Detects stalls and refreshes the summary in acks. Call it before gossip handles any input.
+    /// Detects stalls and refreshes the summary in acks. Call it before any input that needs the current time.
     pub(super) fn begin_input(&mut self, cx: &mut Context, history: &History) {
         let is_summary_due = self
             .summarized_at
             .is_none_or(|at| at + SUMMARY_INTERVAL <= cx.now);
-        if is_summary_due && let Some(suspended_time) = cx.config.suspended_time {
+        // All inputs of one event loop iteration have the same time, and share one reading of the clock.
+        if self.last_instant.replace(cx.now) != Some(cx.now)
+            && let Some(suspended_time) = cx.config.suspended_time
+        {
             let suspended = suspended_time().saturating_sub(self.suspended_at_start);
             cx.suspended = cx.suspended.max(suspended);
         }

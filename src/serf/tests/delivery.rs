@@ -1,5 +1,7 @@
 //! Tests of event delivery under input that no simulated cluster produces: replays, clones and forgeries.
 
+use std::cell::Cell;
+
 use super::*;
 use crate::gossip::codec::extension::RecordType;
 use crate::gossip::codec::stream::encode_request;
@@ -159,5 +161,41 @@ fn query_that_may_have_expired_during_a_stall_is_dropped() {
         // Its timeout is 5 s.
         scene.hear_query(&query("load", b"", 0));
         assert_eq!(!scene.outputs().is_empty(), is_delivered, "after {stall} s");
+    }
+}
+
+/// A laptop joins and sends an event as soon as it wakes up, before any timer or packet has revealed the suspend.
+#[test]
+fn horizon_and_event_times_count_a_suspend() {
+    thread_local!(static SUSPENDED: Cell<Duration> = const { Cell::new(Duration::ZERO) });
+    for joins in [false, true] {
+        SUSPENDED.set(Duration::ZERO);
+        let mut scene = Scene::alone(|config| {
+            config.snapshot = Some(Snapshot::new(Instant::now(), b"", AfterLeave::StayAway));
+            config.wall_clock = Some(Duration::from_secs(1000));
+            config.suspended_time = Some(|| SUSPENDED.get());
+        });
+        scene.serf.handle_timeout(scene.now);
+        SUSPENDED.set(Duration::from_secs(3600));
+        scene.now += Duration::from_millis(1);
+        let saved = |scene: &Scene| {
+            scene
+                .serf
+                .files
+                .snapshot
+                .as_ref()
+                .unwrap()
+                .recovered()
+                .clone()
+        };
+        if joins {
+            let (addresses, replay) = (vec!["10.0.0.9".to_owned()], false);
+            scene.start(Operation::Join { addresses, replay });
+            scene.compare_encoded(true, &first_state());
+            assert_eq!(saved(&scene).horizon, Some(4_600_001));
+        } else {
+            let [origin, _] = send_event(&mut scene);
+            assert_eq!(saved(&scene).cursors[&origin].unix_seconds, 4600);
+        }
     }
 }
