@@ -34,6 +34,7 @@ use self::queue::{Candidate, Queue, matching_commands};
 use crate::model::{Event, HandlerFigures, Histogram, MemoryBudget, QueryId, QueryOutcome};
 use crate::reactor::{ChildError, ChildEvent};
 use crate::serf::UnhandledEvent;
+use crate::util::log_batch::LogBatch;
 
 /// A command that runs longer than this is logged as slow (Serf's `warnSlow`).
 const SLOW: Duration = Duration::from_secs(1);
@@ -163,6 +164,8 @@ pub struct Handlers {
     /// The first job that was started during shutdown.
     first_draining_job: Option<u64>,
     counters: HandlerFigures,
+    /// Number of events that the full queue has dropped since the last log line.
+    unlogged_drops: LogBatch<u64>,
     /// Run times of the commands that have exited.
     pub(super) times: Histogram,
     commands: VecDeque<HandlerCommand>,
@@ -228,6 +231,20 @@ impl Handlers {
         }
     }
 
+    /// Logs the events whose handlers will never run, or may not finish, because the agent is exiting.
+    pub(super) fn log_unhandled(&mut self) {
+        self.unlogged_drops.take().into_iter().for_each(log_drops);
+        let (queued, running) = (self.queued(), self.counters.running);
+        if running > 0 && !self.is_drained() {
+            warn!(
+                "agent: Exiting while {running} handlers are still running; they will not be repeated"
+            );
+        }
+        if queued > 0 {
+            error!("agent: Lost {queued} events: their handlers did not start before the shutdown");
+        }
+    }
+
     /// Whether any handler matches the event.
     pub fn matches(&self, event: &Event) -> bool {
         self.scripts.iter().any(|script| script.matches(event))
@@ -262,10 +279,7 @@ impl Handlers {
                     .push_back(HandlerCommand::Outcome(query.id, outcome));
             }
             self.counters.dropped += 1;
-            error!(
-                "agent: Event handlers are too slow: dropped the oldest events, {} so far",
-                self.counters.dropped
-            );
+            *self.unlogged_drops.current(now) += 1;
         }
         self.start_ready(now);
     }
@@ -516,6 +530,10 @@ impl Handlers {
 
     /// Fires the timers that are due.
     pub fn handle_timeout(&mut self, now: Instant) {
+        self.unlogged_drops
+            .take_due(now)
+            .into_iter()
+            .for_each(log_drops);
         let due = |(number, job): (&u64, &Job)| {
             let (_, due) = job.run.as_ref()?.due.filter(|(at, _)| *at <= now)?;
             Some((*number, due))
@@ -567,7 +585,11 @@ impl Handlers {
         let until = awaited.map(|(_, until)| until);
         let runs = self.jobs.values().filter_map(|job| job.run.as_ref());
         let due = runs.filter_map(|run| Some(run.due?.0));
-        due.chain(until).chain(self.query_starts).min()
+        let log_at = self.unlogged_drops.poll_timeout();
+        due.chain(until)
+            .chain(self.query_starts)
+            .chain(log_at)
+            .min()
     }
 
     /// Returns the next operation for the owner.
@@ -609,6 +631,10 @@ fn query_start(now: Instant, event: &Event) -> Instant {
     };
     let left = query.deadline.saturating_duration_since(now);
     now + (left - QUERY_RESERVE.min(left / 2))
+}
+
+fn log_drops(count: u64) {
+    error!("agent: Event handlers are too slow: dropped the {count} oldest events");
 }
 
 /// Formats the tail of a command's output as the suffix of a log line.

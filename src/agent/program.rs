@@ -219,19 +219,8 @@ impl Program {
     }
 
     /// Logs the events whose handlers will never run, or may not finish.
-    pub(super) fn report_unhandled(&self) {
-        let figures = self.handlers.figures();
-        let (count, running) = (figures.queued, figures.running);
-        if running > 0 && !self.handlers.is_drained() {
-            warn!(
-                "agent: Exiting while {running} handlers are still running; they will not be repeated"
-            );
-        }
-        if count > 0 {
-            error!(
-                "agent: Lost {count} events: their handlers did not start within {GRACEFUL_TIMEOUT:?} of the shutdown"
-            );
-        }
+    pub(super) fn report_unhandled(&mut self) {
+        self.handlers.log_unhandled();
     }
 
     fn stop_abruptly(&mut self) {

@@ -4,6 +4,8 @@
 pub(crate) mod backoff;
 #[cfg(any(feature = "client", feature = "reactor"))]
 pub(crate) mod keepalive;
+#[cfg(feature = "serf")]
+pub(crate) mod log_batch;
 pub(crate) mod sort;
 #[cfg(feature = "serf")]
 pub(crate) mod token_bucket;

@@ -13,8 +13,8 @@ use rand::RngExt as _;
 use super::gap::{Evicted, Gap, WAIT_MAX, WAIT_WITHOUT_PEER};
 use super::horizon::{Horizon, millis};
 use super::log::{Entry, EventLog, Millis, OriginId};
+use super::loss::LossReporter;
 use super::wire::{EventId, HEADS_MAX, ORIGINS_MAX, Summary, sender};
-use crate::cluster::Output;
 use crate::model::Event;
 use crate::serf::context::Context;
 use crate::serf::history::History;
@@ -43,8 +43,7 @@ pub(super) struct Inbox {
     recent: VecDeque<(OriginId, Instant)>,
     /// Whether a cursor was opened since the table was last checked against its limit.
     has_grown: bool,
-    /// Upper bound of the number of events that were skipped.
-    pub(super) lost: u64,
+    pub(super) losses: LossReporter,
 }
 
 /// How long a gap is attributed to reordering: two round trips.
@@ -68,7 +67,7 @@ impl Inbox {
             ready: BTreeSet::new(),
             own: None,
             recent: VecDeque::new(),
-            lost: 0,
+            losses: LossReporter::default(),
         }
     }
 
@@ -304,17 +303,7 @@ impl Inbox {
             return;
         }
         if origin.is_past_horizon || time >= self.horizon.time() {
-            let sender = origin.name.clone();
-            let shown = if sender.is_empty() {
-                "an unknown node"
-            } else {
-                &sender
-            };
-            warn!(
-                "serf: Lost up to {count} user events from {shown}: no reachable member still has them; see event_history_bytes"
-            );
-            self.lost = self.lost.saturating_add(count);
-            cx.outputs.push(Output::EventsLost { sender, count });
+            self.losses.report(cx, origin.name.clone(), count);
         }
         self.log.jump(id, through, time);
         self.note_progress(cx.now, id);

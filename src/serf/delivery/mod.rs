@@ -6,7 +6,8 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | [`inbox`] | delivery in order, loss reports, the bound on origins |
+//! | [`inbox`] | delivery in order, and the bound on origins |
+//! | [`loss`] | reports of skipped events |
 //! | [`log`] | cursors and stored events, within `event_history_bytes` |
 //! | [`horizon`] | which events are too old for this node |
 //! | [`gap`] | retries, and when to give up |
@@ -21,6 +22,7 @@ mod gap;
 mod horizon;
 mod inbox;
 mod log;
+mod loss;
 mod sync;
 mod wire;
 
@@ -149,8 +151,9 @@ impl Delivery {
     }
 
     /// Stops delivering the events of other nodes. The cursors stay where they are, so the next run gets these events.
-    pub(super) const fn stop(&mut self) {
+    pub(super) fn stop(&mut self) {
         self.is_stopped = true;
+        self.inbox.losses.flush();
     }
 
     pub(super) const fn is_stopped(&self) -> bool {
@@ -188,7 +191,7 @@ impl Delivery {
             history_bytes: self.inbox.log.bytes(),
             origins: self.inbox.log.len(),
             gaps: self.inbox.gaps.len(),
-            lost: self.inbox.lost,
+            lost: self.inbox.losses.total(),
             syncs: self.syncs.opened,
             syncs_failed: self.syncs.failed,
         }
@@ -428,6 +431,7 @@ impl Delivery {
             self.inbox.handle_timeout(cx, history);
             self.inbox.deliver_ready(cx, history);
             self.syncs.handle_timeout(cx, &mut self.inbox);
+            self.inbox.losses.handle_timeout(cx.now);
         }
     }
 
@@ -441,6 +445,7 @@ impl Delivery {
         let deadlines = self.inbox.gaps.values().map(|gap| gap.give_up_at);
         deadlines
             .chain(self.syncs.poll_timeout(cx, &self.inbox))
+            .chain(self.inbox.losses.poll_timeout())
             .min()
     }
 }

@@ -1,0 +1,101 @@
+//! Reports the events that this node has had to skip: to the application immediately, and to the log in batches.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use log::warn;
+
+use crate::cluster::Output;
+use crate::model::NodeName;
+use crate::serf::context::Context;
+use crate::util::log_batch::LogBatch;
+
+/// Maximum number of senders that one log line lists.
+const LISTED_SENDERS_MAX: usize = 16;
+
+/// Numbers of lost events, by the name of their sender. The name is empty if it is unknown.
+type LossCounts = BTreeMap<NodeName, u64>;
+
+#[derive(Debug, Default)]
+pub(super) struct LossReporter {
+    /// Upper bound on the number of events that were skipped since the node started.
+    total: u64,
+    unlogged: LogBatch<LossCounts>,
+}
+
+impl LossReporter {
+    pub(super) const fn total(&self) -> u64 {
+        self.total
+    }
+
+    pub(super) fn report(&mut self, cx: &mut Context, sender: NodeName, count: u64) {
+        self.total = self.total.saturating_add(count);
+        let unlogged = self
+            .unlogged
+            .current(cx.now)
+            .entry(sender.clone())
+            .or_default();
+        *unlogged = unlogged.saturating_add(count);
+        cx.outputs.push(Output::EventsLost { sender, count });
+    }
+
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        self.unlogged.poll_timeout()
+    }
+
+    pub(super) fn handle_timeout(&mut self, now: Instant) {
+        self.unlogged.take_due(now).iter().for_each(log_losses);
+    }
+
+    /// Logs the remaining losses, because the node is shutting down.
+    pub(super) fn flush(&mut self) {
+        self.unlogged.take().iter().for_each(log_losses);
+    }
+}
+
+fn log_losses(losses: &LossCounts) {
+    warn!(
+        "serf: Lost up to {}: no reachable member still has them; see event_history_bytes",
+        format_losses(losses)
+    );
+}
+
+/// Formats the total and the senders, as in `15 user events from web1 (12), web2 (3)`.
+fn format_losses(losses: &LossCounts) -> String {
+    let total = losses.values().copied().fold(0, u64::saturating_add);
+    let listed = losses.iter().take(LISTED_SENDERS_MAX).map(|(name, count)| {
+        let name = if name.is_empty() {
+            "an unknown node"
+        } else {
+            name
+        };
+        match losses.len() {
+            1 => name.to_owned(),
+            _ => format!("{name} ({count})"),
+        }
+    });
+    let unlisted = losses.len().saturating_sub(LISTED_SENDERS_MAX);
+    let unlisted = (unlisted > 0).then(|| format!("and {unlisted} more nodes"));
+    let senders: Vec<_> = listed.chain(unlisted).collect();
+    format!("{total} user events from {}", senders.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn log_line_has_the_total_and_the_count_of_each_sender() {
+        let mut losses = LossCounts::from([("web1".into(), 12)]);
+        assert_eq!(format_losses(&losses), "12 user events from web1");
+        losses.insert("".into(), 3);
+        let expected = "15 user events from an unknown node (3), web1 (12)";
+        assert_eq!(format_losses(&losses), expected);
+        losses.extend((0..20).map(|number| (format!("db{number}").as_str().into(), 1)));
+        let line = format_losses(&losses);
+        assert!(
+            line.starts_with("35 ") && line.ends_with(", and 6 more nodes"),
+            "{line}"
+        );
+    }
+}

@@ -1,0 +1,71 @@
+//! Aggregates frequent occurrences into periodic log lines.
+//!
+//! The [logger](super::log_ring) suppresses the lines of a call site that logs too often, which would hide the counts in them. A
+//! batch is logged rarely enough to pass that limit, so the counts in the log add up to the true total.
+
+use std::time::{Duration, Instant};
+
+/// Minimum time between two lines. The logger admits eight warnings per call site in ten seconds.
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// The occurrences since the last log line, accumulated in a `T`.
+#[derive(Debug, Default)]
+pub(crate) struct LogBatch<T> {
+    /// The batch, and when it is due.
+    pending: Option<(T, Instant)>,
+    last_logged: Option<Instant>,
+}
+
+impl<T: Default> LogBatch<T> {
+    /// Returns the batch to add an occurrence to. The first batch after a quiet period is due immediately.
+    pub(crate) fn current(&mut self, now: Instant) -> &mut T {
+        let deadline = self.last_logged.map_or(now, |at| now.max(at + INTERVAL));
+        &mut self
+            .pending
+            .get_or_insert_with(|| (T::default(), deadline))
+            .0
+    }
+
+    /// When to call [`take_due`](Self::take_due) next.
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
+        self.pending.as_ref().map(|(_, deadline)| *deadline)
+    }
+
+    /// Returns the batch if it is time to log it.
+    pub(crate) fn take_due(&mut self, now: Instant) -> Option<T> {
+        let (batch, _) = self.pending.take_if(|(_, deadline)| *deadline <= now)?;
+        self.last_logged = Some(now);
+        Some(batch)
+    }
+
+    /// Returns the batch even if it is not due, for a last line at shutdown.
+    pub(crate) fn take(&mut self) -> Option<T> {
+        self.pending.take().map(|(batch, _)| batch)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::util::log_ring::{Level, LogRing};
+
+    #[test]
+    fn logged_counts_add_up_despite_the_loggers_rate_limit() {
+        let (start, ring, mut batch) = (Instant::now(), LogRing::new(), LogBatch::<u64>::default());
+        let mut record = log::Record::builder();
+        record.target("serfling").level(Level::Warn);
+        let record = record.file_static(Some(file!())).line(Some(1)).build();
+        let mut logged = 0;
+        for step in 0..10_000 {
+            let now = start + step * Duration::from_millis(30);
+            *batch.current(now) += 1;
+            if let Some(count) = batch.take_due(now)
+                && ring.admit(now, &record).is_some()
+            {
+                logged += count;
+            }
+            assert!(logged > 0, "the first occurrence is logged immediately");
+        }
+        assert_eq!(logged + batch.take().unwrap_or(0), 10_000);
+    }
+}
