@@ -74,6 +74,18 @@ fn check_conventions(page: &str) {
 
 #[test]
 #[ignore = "needs promtool"]
+fn alert_rules_fire_on_lost_events() {
+    let tests = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/dist/prometheus/serfling.rules.test.yml"
+    );
+    let output = needs::command(&["promtool", "test", "rules", tests])
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
 fn metrics_follow_prometheus_conventions() {
     let port = free_port();
     let metrics = format!("-metrics-addr=127.0.0.1:{port}");

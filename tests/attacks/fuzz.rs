@@ -114,6 +114,11 @@ fn gossip() {
 }
 
 #[test]
+fn event_syncs() {
+    run("sync", gossip_harness::sync, 500);
+}
+
+#[test]
 fn snapshots() {
     run("snapshot", gossip_harness::snapshot, 10_000);
 }

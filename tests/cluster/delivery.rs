@@ -1,5 +1,7 @@
 //! The delivery guarantees between real agents, Serf's among them.
 
+use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::Signal;
@@ -8,6 +10,7 @@ use serfling::client::{StreamEvent, Subscription};
 use crate::cluster::{Node, wait_for_agreement, wait_until};
 use crate::common::agent::Kind::{Reference, Serfling};
 use crate::common::agent::free_port;
+use crate::common::wait_for;
 
 const PATIENCE: Duration = Duration::from_secs(40);
 
@@ -157,4 +160,159 @@ fn shutdown_reports_the_events_whose_handlers_never_ran() {
     terminate(&mut node);
     let log = node.agent.log();
     assert!(log.contains("Lost 4 events"), "{log}");
+}
+
+/// A handler that appends the event's name to the file `name`, and then waits until the file `gate` exists.
+fn gated_handler(directory: &Path, name: &str) -> String {
+    let directory = directory.display();
+    format!(
+        "-event-handler=user=cd {directory} || exit; echo $SERF_USER_EVENT $(cat) >> {name}; \
+         while [ -e {name} ] && [ ! -e gate ]; do sleep 0.1; done"
+    )
+}
+
+#[test]
+fn restart_with_a_snapshot_runs_each_queued_handler_once() {
+    for signal in [Signal::TERM, Signal::INT] {
+        let directory = tempfile::tempdir().unwrap();
+        let read = |name| std::fs::read_to_string(directory.path().join(name)).unwrap_or_default();
+        let snapshot = format!("-snapshot={}", directory.path().join("snapshot").display());
+        let handlers = ["first", "second"].map(|name| gated_handler(directory.path(), name));
+        let arguments = [&*snapshot, "-rejoin", &handlers[0], &handlers[1]];
+        let ports = (free_port(), free_port());
+        let start = || Node::start_at(Serfling, "receiver", ports, &arguments);
+        let mut nodes = vec![start()];
+        for (kind, name) in [(Serfling, "serfling"), (Reference, "serf")] {
+            nodes.push(Node::joining(kind, name, &nodes[0], &[]));
+        }
+        wait_for_agreement(&mut nodes, 3);
+        let mut expected = String::new();
+        for (number, sender) in [1, 0, 2, 1].into_iter().enumerate() {
+            let name = format!("e{number}");
+            nodes[sender]
+                .client
+                .user_event(&name, b"v1", false)
+                .unwrap();
+            wait_until("the event arrives", &mut nodes, |nodes| {
+                logged(&nodes[0]).contains(&number)
+            });
+            expected += &format!("{name} v1\n");
+        }
+        nodes[0].client.user_event("coalesced", b"", true).unwrap();
+        nodes[0].agent.signal(signal);
+        nodes[0].agent.wait_exit();
+        assert_eq!([read("first"), read("second")], ["e0 v1\n", ""]);
+        assert!(
+            !nodes[0].agent.log().contains("Lost"),
+            "{}",
+            nodes[0].agent.log()
+        );
+
+        // No other member is needed. The second restart must find nothing left to run.
+        nodes.clear();
+        std::fs::write(directory.path().join("gate"), "").unwrap();
+        expected += "coalesced\n";
+        for marker in ["restarted", "restarted-again"] {
+            let mut node = start();
+            node.client.user_event(marker, b"", false).unwrap();
+            expected += &format!("{marker}\n");
+            wait_for("the last handler", || {
+                read("second").ends_with(&format!("{marker}\n"))
+            });
+            terminate(&mut node);
+            assert_eq!([read("first"), read("second")], [&*expected; 2]);
+        }
+    }
+}
+
+#[test]
+fn leave_that_voids_the_snapshot_reports_the_queued_events_as_lost() {
+    let directory = tempfile::tempdir().unwrap();
+    let snapshot = directory.path().join("snapshot");
+    let handler = gated_handler(directory.path(), "handled");
+    let mut node = Node::start(
+        Serfling,
+        "n1",
+        &[&format!("-snapshot={}", snapshot.display()), &handler],
+    );
+    send(&mut node, 0..5);
+    node.client.leave().unwrap();
+    node.agent.wait_exit();
+    assert!(
+        node.agent.log().contains("Lost 4 events"),
+        "{}",
+        node.agent.log()
+    );
+    assert!(
+        !std::fs::read_to_string(snapshot)
+            .unwrap()
+            .contains("#unhandled")
+    );
+}
+
+#[test]
+fn shutdown_without_a_leave_sends_all_accepted_events() {
+    // At this rate, the last event is still in the send queue when the agent acknowledges it.
+    let config = tempfile::Builder::new().suffix(".json").tempfile().unwrap();
+    std::fs::write(&config, r#"{"broadcast_rate": 16384}"#).unwrap();
+    let sender = Node::start(
+        Serfling,
+        "sender",
+        &[&format!("-config-file={}", config.path().display())],
+    );
+    let receiver = Node::joining(Serfling, "receiver", &sender, &[]);
+    let mut nodes = vec![sender, receiver];
+    wait_for_agreement(&mut nodes, 2);
+    send(&mut nodes[0], 0..100);
+    terminate(&mut nodes[0]);
+    wait_until("all events arrive", &mut nodes[1..], |nodes| {
+        logged(&nodes[0]).len() == 100
+    });
+}
+
+#[test]
+fn leave_command_warns_of_unconfirmed_events_and_succeeds() {
+    for program in [Serfling, Reference] {
+        let leaver = Node::start(Serfling, "leaver", &[]);
+        let peer = Node::joining(Serfling, "peer", &leaver, &[]);
+        let mut nodes = vec![leaver, peer];
+        wait_for_agreement(&mut nodes, 2);
+        terminate(&mut nodes[1]);
+        send(&mut nodes[0], 0..3);
+        let address = format!("-rpc-addr=127.0.0.1:{}", nodes[0].agent.rpc_port);
+        let output = Command::new(program.program())
+            .args(["leave", &address])
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
+        assert_eq!(output.stdout, b"Graceful leave complete\n");
+        let warning = "has confirmed the last 3 user events";
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(stderr.contains(warning), program == Serfling, "{stderr}");
+        nodes[0].agent.wait_exit();
+        assert_eq!(nodes[0].agent.log().matches(warning).count(), 1);
+    }
+}
+
+/// Serf promises no order: it handles waiting messages last in, first out, so a stall of the Serf agent reverses a few packets.
+/// A burst that is retried until it arrives in order shows that serfling's packets do not cause any reordering themselves.
+#[test]
+fn burst_reaches_a_serf_agent_completely_and_in_order() {
+    const BURST: usize = 50;
+    let sender = Node::start(Serfling, "sender", &[]);
+    let serf = Node::joining(Reference, "serf", &sender, &[]);
+    let mut nodes = vec![sender, serf];
+    wait_for_agreement(&mut nodes, 2);
+    wait_until("the join is complete", &mut nodes, |nodes| {
+        nodes[1].agent.log().contains("Join completed")
+    });
+    let is_ordered = (0..20).any(|round| {
+        let numbers = round * BURST..(round + 1) * BURST;
+        send(&mut nodes[0], numbers.clone());
+        wait_until("the burst arrives", &mut nodes, |nodes| {
+            logged(&nodes[1]).len() == numbers.end
+        });
+        logged(&nodes[1])[numbers.start..] == Vec::from_iter(numbers)
+    });
+    assert!(is_ordered, "{:?}", logged(&nodes[1]));
 }

@@ -32,8 +32,8 @@ const SECOND: Duration = Duration::from_secs(1);
 /// Time between random decisions.
 const TICK: Duration = Duration::from_millis(100);
 
-/// Longest time that an event spends in queues and in transit: rumors and streams expire after 10 s.
-const TRANSIT_MAX: Duration = Duration::from_secs(12);
+/// Longest time that an event spends in the send queue (50 ms) and on the network (200 ms), if nothing is lost.
+const TRANSIT_MAX: Duration = Duration::from_millis(250);
 
 /// The settings of a simulation.
 #[derive(Debug, Clone, Copy)]
@@ -173,6 +173,7 @@ impl Chaos {
         let mut world = World::new(options.seed);
         let encrypted = rng.random::<bool>();
         world.network.encrypted = encrypted;
+        world.stream_delays = Some(Vec::new());
         let auth_key = rng.random::<bool>().then(|| "secret".to_owned());
         Self {
             world,

@@ -1,10 +1,13 @@
 //! The delivery guarantees for user events, one fault at a time. The [`History`] checker watches every test.
 
+mod horizon;
+mod leave;
+
 use std::time::Duration;
 
-use serfling::cluster::Cluster;
+use serfling::cluster::{Cluster, Output};
 use serfling::gossip::internals::{Key, Keyring};
-use serfling::model::{Event, Operation, QueryRequest, StatValue};
+use serfling::model::{Event, Operation, Outcome, QueryRequest, StatValue};
 use serfling::node::NodeEvent;
 use serfling::rpc;
 use serfling::serf::SerfConfig;
@@ -144,6 +147,28 @@ impl Scenario {
         self.run(time);
         assert_eq!(self.history.unreported_loss(), None);
         assert_eq!(self.history.totals.reported, 0);
+    }
+
+    /// Makes a node leave, and returns the outcome.
+    fn leave(&mut self, node: usize) -> Outcome {
+        let leave = self
+            .world
+            .with(node, |serf, now| serf.start(now, Operation::Leave));
+        let outcome = |world: &World| {
+            let mut journal = world.journal.iter().flatten();
+            journal.find_map(|told| match &told.event {
+                _ if told.node != node => None,
+                NodeEvent::Left => Some(Outcome::Left),
+                NodeEvent::Output(Output::Completed {
+                    operation_id,
+                    outcome,
+                }) if *operation_id == leave => Some(outcome.clone()),
+                _ => None,
+            })
+        };
+        self.world
+            .run_until(30 * SECOND, |world| outcome(world).is_some());
+        outcome(&self.world).unwrap()
     }
 
     fn counter(&self, node: usize, name: &str) -> u64 {
@@ -386,66 +411,6 @@ fn lone_encrypted_server_gets_the_events_of_jobs_behind_nat() {
     }
 }
 
-#[test]
-fn leaving_node_hands_over_events_that_no_packet_has_delivered() {
-    let mut scenario = Scenario::new(14, 3);
-    scenario.world.network.block_packets(2);
-    scenario.world.network.block_connections(0);
-    scenario.world.network.block_connections(1);
-    scenario.stream(&[2], 600, Duration::ZERO);
-    scenario
-        .world
-        .with(2, |serf, now| serf.start(now, Operation::Leave));
-    scenario.run(SECOND);
-    scenario.destroy(2);
-    scenario.world.network.heal();
-    scenario.run(5 * SECOND);
-    assert_eq!(
-        [0, 1].map(|node| scenario.history.delivered(node)),
-        [600; 2]
-    );
-}
-
-#[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
-fn new_node_delivers_no_old_events_whichever_node_it_meets_first() {
-    // It joins the cluster, itself, or another new node first.
-    for first in [0, 3, 4] {
-        let mut scenario = Scenario::new(15, 3);
-        scenario.stream(&[0, 1], 5, 20 * MILLISECOND);
-        scenario.run(5 * SECOND);
-        scenario.start(3);
-        scenario.start(4);
-        scenario.world.join(3, first);
-        scenario.run(SECOND);
-        scenario.world.join(
-            if first == 4 { 0 } else { 3 },
-            if first == 4 { 3 } else { 0 },
-        );
-        scenario.run(SECOND);
-        scenario.send(0);
-        scenario.assert_complete_after(60 * SECOND);
-        assert_eq!(scenario.history.delivered(3), 1, "first {first}");
-    }
-}
-
-#[test]
-fn node_that_joins_a_paused_member_gets_none_of_the_events_in_its_socket_buffer() {
-    let mut scenario = Scenario::new(21, 3);
-    scenario.stream(&[0], 1, SECOND);
-    scenario.world.pause(1);
-    scenario.stream(&[0], 3, 100 * MILLISECOND);
-    scenario.run(15 * SECOND);
-    scenario.start(3);
-    scenario.world.join(3, 1);
-    scenario.run(SECOND);
-    scenario.world.resume(1);
-    scenario.run(10 * SECOND);
-    scenario.send(0);
-    scenario.assert_complete_after(5 * SECOND);
-    assert_eq!(scenario.history.delivered(3), 1);
-}
-
 /// Every node misses a few direct sends, which gossip or a sync has to repair.
 #[test]
 #[cfg_attr(not(optimized), ignore = "slow")]
@@ -462,75 +427,6 @@ fn loss_in_a_large_cluster_causes_few_syncs() {
 }
 
 #[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
-fn node_that_joins_during_a_stream_gets_a_gapless_suffix() {
-    let mut scenario = Scenario::new(16, 3);
-    scenario.stream(&[0], 500, MILLISECOND);
-    scenario.start(3);
-    scenario.world.join(3, 1);
-    scenario.stream(&[0], 500, MILLISECOND);
-    scenario.assert_complete_after(5 * SECOND);
-}
-
-#[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
-fn restart_soon_after_a_join_delivers_no_old_events() {
-    for delay in [10, 100, 700] {
-        let mut scenario = Scenario::new(17, 2);
-        scenario.stream(&[0], 5, 4 * SECOND);
-        scenario.start(2);
-        scenario.world.join(2, 0);
-        scenario.run(delay * MILLISECOND);
-        scenario.stop(2);
-        scenario.start(2);
-        scenario.world.join(2, 0);
-        scenario.assert_complete_after(60 * SECOND);
-        assert_eq!(scenario.history.delivered(2), 0, "after {delay} ms");
-    }
-}
-
-#[test]
-fn cursor_from_a_lagging_member_brings_no_stale_events_after_a_restart() {
-    let mut scenario = Scenario::new(23, 2);
-    scenario.stream(&[0], 1, SECOND);
-    scenario.world.network.put(1, 2);
-    scenario.stream(&[0], 3, 5 * SECOND);
-    scenario.world.network.put(2, 2);
-    scenario.start(2);
-    scenario.world.join(2, 1);
-    scenario.run(2 * SECOND);
-    scenario.stop(2);
-    scenario.world.network.heal();
-    scenario.start(2);
-    scenario.world.run_until(60 * SECOND, World::converged);
-    scenario.assert_complete_after(10 * SECOND);
-    assert_eq!(scenario.history.delivered(2), 0);
-}
-
-#[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
-fn replay_fetches_old_events_even_through_a_member_that_lacks_them() {
-    let mut scenario = Scenario::new(18, 2);
-    scenario.stream(&[0], 600, 10 * MILLISECOND);
-    scenario.run(15 * SECOND);
-    scenario.start(2);
-    scenario.world.join(2, 0);
-    scenario.run(5 * SECOND);
-    scenario.start(3);
-    scenario.history.allow_replay(3);
-    let (addresses, replay) = (vec![World::addr(2).to_string()], true);
-    scenario.world.with(3, |serf, now| {
-        serf.start(now, Operation::Join { addresses, replay })
-    });
-    scenario.assert_complete_after(5 * SECOND);
-    assert_eq!(
-        [2, 3].map(|node| scenario.history.delivered(node)),
-        [0, 600]
-    );
-}
-
-#[test]
-#[cfg_attr(not(optimized), ignore = "slow")]
 fn old_events_cost_no_bytes_in_joins_and_push_pulls() {
     let bytes = [0, 512].map(|events| {
         let mut scenario = Scenario::new(19, 3);
@@ -574,4 +470,27 @@ fn forgotten_origins_are_not_delivered_again() {
         [1100; 2]
     );
     assert_eq!(scenario.counter(0, "event_senders"), 1024);
+}
+
+/// Prints the figures of `docs/internals.md`. Run it with `--ignored --nocapture`; `NODES` sets the cluster size.
+#[test]
+#[ignore = "prints figures"]
+fn sync_rate_figures() {
+    const SECONDS: u32 = 10;
+    let count = std::env::var("NODES").map_or(100, |count| count.parse().unwrap());
+    let mut scenario = Scenario::new(1, count);
+    scenario.run(10 * SECOND);
+    scenario.world.network.loss = 0.01;
+    let syncs = |scenario: &Scenario| -> u64 {
+        (0..count)
+            .map(|node| scenario.counter(node, "event_syncs"))
+            .sum()
+    };
+    for rate in [1, 10, 100] {
+        let before = syncs(&scenario);
+        scenario.stream(&[0], (rate * SECONDS) as usize, SECOND / rate);
+        let per_second = (syncs(&scenario) - before) as f64 / f64::from(SECONDS);
+        println!("{count} nodes, {rate} events per second: {per_second} syncs per second in total");
+        scenario.assert_complete_after(15 * SECOND);
+    }
 }

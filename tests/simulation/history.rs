@@ -17,12 +17,17 @@ use serfling::serf::Recovered;
 /// Identifies a process by node number and run number.
 pub(crate) type ProcessId = (usize, u32);
 
+/// Lifetime of an event in a node's rumor queue, with the LAN profile.
+const RUMOR_LIFETIME: Duration = Duration::from_secs(10);
+
 /// An accepted event.
 #[derive(Debug)]
 struct Accepted {
     name: String,
     sender: ProcessId,
     at: Instant,
+    /// When the event last reached a node while gossip may have carried it.
+    last_arrival: Instant,
 }
 
 /// Whether a node has delivered an event.
@@ -70,10 +75,12 @@ pub(crate) struct Totals {
 
 #[derive(Debug)]
 pub(crate) struct History {
-    /// How much older than the horizon a delivered event may be.
+    /// The time that an event may spend in transit, beyond the delays that the checker knows of.
     tolerance: Duration,
     /// The periods during which a process was paused, by their start. Its queues and socket buffer hold events meanwhile.
     pauses: Vec<Range<Instant>>,
+    /// The periods during which stream data was delayed by retransmission. A sync makes its events look newer by that delay.
+    stream_delays: Vec<Range<Instant>>,
     events: Vec<Accepted>,
     indexes: HashMap<String, usize>,
     receivers: BTreeMap<usize, Receiver>,
@@ -85,6 +92,7 @@ impl History {
         Self {
             tolerance,
             pauses: Vec::new(),
+            stream_delays: Vec::new(),
             events: Vec::new(),
             indexes: HashMap::new(),
             receivers: BTreeMap::new(),
@@ -134,6 +142,28 @@ impl History {
         self.pauses.push(period);
     }
 
+    /// Records the delays of stream data that has been sent since the last call.
+    pub(crate) fn record_stream_delays(&mut self, delays: &mut Vec<Range<Instant>>) {
+        self.stream_delays.append(delays);
+    }
+
+    /// The latest time that any node can believe an event was sent at. A node knows only when the event arrived, so it errs by the
+    /// time that the event actually spent in gossip queues, at paused nodes, and in a sync.
+    fn latest_apparent_time(&self, event: &Accepted) -> Instant {
+        let delays = self
+            .stream_delays
+            .iter()
+            .filter(|delay| delay.end > event.at);
+        let sync_delay = delays.map(|delay| delay.end - delay.start).max();
+        let mut time = event.last_arrival + self.tolerance;
+        for pause in &self.pauses {
+            if pause.start <= time {
+                time = time.max(pause.end + self.tolerance);
+            }
+        }
+        time + sync_delay.unwrap_or_default()
+    }
+
     /// Records that a node was told to replay old events.
     pub(crate) fn allow_replay(&mut self, node: usize) {
         self.receivers
@@ -166,10 +196,25 @@ impl History {
     fn deliver(&mut self, id: ProcessId, now: Instant, name: &str) {
         let index = *self.indexes.entry(name.to_owned()).or_insert_with(|| {
             let (name, sender, at) = (name.to_owned(), id, now);
-            self.events.push(Accepted { name, sender, at });
+            self.events.push(Accepted {
+                name,
+                sender,
+                at,
+                last_arrival: at,
+            });
             self.events.len() - 1
         });
         let event = &self.events[index];
+        if let Some(horizon) = self.receivers[&id.0]
+            .horizon
+            .filter(|horizon| *horizon > event.at)
+        {
+            assert!(
+                horizon <= self.latest_apparent_time(event),
+                "stale: {id:?} delivers {event:?}, which precedes its horizon by {:?}",
+                horizon - event.at
+            );
+        }
         let receiver = self.receivers.get_mut(&id.0).expect("the node was started");
         let mark = receiver.mark(index);
         assert!(
@@ -183,22 +228,14 @@ impl History {
                 "reordered: {id:?} delivers {event:?} after {last_event:?}"
             );
         }
-        let mut in_transit_until = event.at + self.tolerance;
-        for pause in &self.pauses {
-            if pause.start <= in_transit_until {
-                in_transit_until = in_transit_until.max(pause.end + self.tolerance);
-            }
-        }
-        let horizon = receiver.horizon;
-        assert!(
-            horizon <= Some(in_transit_until),
-            "stale: {id:?} delivers {event:?}, which is from before its horizon {horizon:?}"
-        );
         if receiver.marks.len() <= index {
             receiver.marks.resize(index + 1, Mark::No);
         }
         receiver.marks[index] = Mark::At(now);
         self.totals.delivered += 1;
+        if now <= event.at + RUMOR_LIFETIME {
+            self.events[index].last_arrival = now;
+        }
     }
 
     /// Number of events that a node has delivered, in all the runs that its snapshot connects.

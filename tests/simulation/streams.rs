@@ -100,6 +100,11 @@ impl World {
             }
             end.arrives = end.arrives.max(self.now + delay + late.unwrap_or_default());
             let arrives = end.arrives;
+            if let Some(delays) = &mut self.stream_delays
+                && late > Some(Duration::ZERO)
+            {
+                delays.push(self.now..arrives);
+            }
             if cut {
                 self.end_stream(node, stream, reset());
                 self.deliver(node, longest, Delivery::Ended(stream, reset()));

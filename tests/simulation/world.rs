@@ -188,6 +188,8 @@ pub(crate) struct World {
     pub(crate) overheard: Vec<(usize, Vec<u8>)>,
     /// If set, the events of all nodes are collected here with timestamps, instead of per node.
     pub(crate) journal: Option<Vec<Told>>,
+    /// If set, the periods from sending to arrival of all retransmitted stream data are collected here.
+    pub(crate) stream_delays: Option<Vec<std::ops::Range<Instant>>>,
 }
 
 /// An event that a node has reported to its owner.
@@ -223,6 +225,7 @@ impl World {
             outsider: None,
             overheard: Vec::new(),
             journal: None,
+            stream_delays: None,
         }
     }
 

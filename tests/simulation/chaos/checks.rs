@@ -71,6 +71,8 @@ impl Chaos {
     }
 
     fn hear(&mut self, id: ProcessId, event: NodeEvent) {
+        let delays = self.world.stream_delays.get_or_insert_default();
+        self.history.record_stream_delays(delays);
         self.history.observe(id, self.world.now, &event);
         match event {
             NodeEvent::Output(Output::EventsLost { sender, count }) => {

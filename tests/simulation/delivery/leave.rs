@@ -1,0 +1,67 @@
+//! Guarantee 1: a graceful leave waits until another member has all accepted events, or reports those that may be lost.
+
+use super::*;
+
+#[test]
+fn leaving_node_hands_over_events_that_no_packet_has_delivered() {
+    let mut scenario = Scenario::new(14, 3);
+    scenario.world.network.block_packets(2);
+    scenario.world.network.block_connections(0);
+    scenario.world.network.block_connections(1);
+    scenario.stream(&[2], 600, Duration::ZERO);
+    scenario
+        .world
+        .with(2, |serf, now| serf.start(now, Operation::Leave));
+    scenario.run(SECOND);
+    scenario.destroy(2);
+    scenario.world.network.heal();
+    scenario.run(5 * SECOND);
+    assert_eq!(
+        [0, 1].map(|node| scenario.history.delivered(node)),
+        [600; 2]
+    );
+}
+
+#[test]
+fn leave_during_a_partition_reports_the_events_since_the_partition() {
+    // The leaving node either still lists its peers as alive, and times out, or knows that it is isolated.
+    for partitioned_for in [Duration::ZERO, 60 * SECOND] {
+        // After a short time, acks list the sender's cursor. After a long time, their digest covers it.
+        for idle_for in [3 * SECOND, 30 * SECOND] {
+            let mut scenario = Scenario::new(25, 3);
+            scenario.stream(&[2], 5, MILLISECOND);
+            scenario.run(idle_for);
+            scenario.world.network.put(2, 2);
+            scenario.run(partitioned_for);
+            scenario.stream(&[2], 3, MILLISECOND);
+            assert_eq!(scenario.leave(2), Outcome::LeftUnconfirmed { events: 3 });
+        }
+    }
+}
+
+#[test]
+fn leave_waits_for_a_short_partition_to_heal() {
+    let mut scenario = Scenario::new(26, 3);
+    scenario.world.hold(2, scenario.world.now + 3 * SECOND);
+    scenario.world.network.block_packets(2);
+    scenario.stream(&[2], 3, MILLISECOND);
+    assert_eq!(scenario.leave(2), Outcome::Left);
+    scenario.destroy(2);
+    scenario.run(5 * SECOND);
+    assert_eq!([0, 1].map(|node| scenario.history.delivered(node)), [3; 2]);
+}
+
+#[test]
+fn leave_reports_nothing_if_no_member_lacks_events() {
+    let mut scenario = Scenario::new(27, 3);
+    scenario.stream(&[0, 1], 5, SECOND);
+    scenario.run(3 * SECOND);
+    // Node 0 has sent nothing since it lost contact.
+    scenario.world.network.put(0, 2);
+    scenario.run(60 * SECOND);
+    assert_eq!(scenario.leave(0), Outcome::Left);
+
+    let mut single_node = Scenario::new(28, 1);
+    single_node.send(0);
+    assert_eq!(single_node.leave(0), Outcome::Left);
+}
