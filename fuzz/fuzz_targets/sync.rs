@@ -1,4 +1,4 @@
-//! Fuzzes with `gossip_harness::sync`: `cargo fuzz run gossip fuzz/corpus/gossip fuzz/seeds/gossip`.
+//! Fuzzes with `gossip_harness::sync`: `cargo fuzz run sync fuzz/corpus/sync fuzz/seeds/sync`.
 
 #![no_main]
 
