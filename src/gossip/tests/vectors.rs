@@ -4,6 +4,7 @@ use super::exchanges::{accept, node, push_pull, receive, written};
 use super::*;
 use crate::gossip::anti_entropy::digest::Digest;
 use crate::gossip::codec::extension::{Extensions, test_vector};
+use crate::gossip::codec::message::ClaimExtensions;
 use crate::gossip::codec::stream::StreamEnd;
 use crate::gossip::diagnostics::journal::TcpOutcome;
 
@@ -36,7 +37,10 @@ fn unknown_records_and_trailing_bytes_are_skipped() {
 #[test]
 fn suspicion_carries_the_tcp_outcome() {
     let message = Message::Claim(Claim {
-        tcp: TcpOutcome::Refused,
+        extensions: ClaimExtensions {
+            tcp: TcpOutcome::Refused,
+            is_serfling: false,
+        },
         ..Claim::suspect("n2", 1, "me")
     });
     let bytes = test_vector("suspect");

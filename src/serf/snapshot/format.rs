@@ -34,7 +34,7 @@ use crate::util::lossless;
 use crate::why::LastRun;
 
 /// Longer lines are invalid: the longest name that fits into a gossip packet is far shorter.
-pub(super) const LINE_BYTES_MAX: usize = 4096;
+const LINE_BYTES_MAX: usize = 4096;
 /// The limit for a line with an event, which can be as large as a packet before it is encoded.
 const EVENT_LINE_BYTES_MAX: usize = 2 * PACKET_BYTES_MAX;
 /// The key of a line with an [`UnhandledEvent`].

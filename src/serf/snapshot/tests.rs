@@ -3,7 +3,6 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use proptest::prelude::*;
 
-use super::format::LINE_BYTES_MAX;
 use super::*;
 use crate::model::{Member, UserEvent};
 
