@@ -132,7 +132,8 @@ fn sync_item(kind: u8, numbers: &[u64], text: &[u8]) -> Vec<u8> {
 
 /// Encodes an event whose payload repeats its origin and sequence number.
 fn identified_event(origin: u64, seq: u64, ltime: u64) -> Vec<u8> {
-    let id = encode_numbers(&[origin, seq]);
+    // An event with an invalid number would be anonymous, and exempt from ordering.
+    let id = encode_numbers(&[origin, seq.clamp(1, u64::MAX / 2)]);
     let record = [&[16, id.len() as u8], &id[..]].concat();
     let event = UserEventMessage {
         ltime,

@@ -1,11 +1,16 @@
 //! The delivery guarantees between real agents, Serf's among them.
 
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::Signal;
 use serfling::client::{StreamEvent, Subscription};
+use serfling::cluster::Cluster;
+use serfling::node::{Exit, Server};
+use serfling::serf::SerfConfig;
 
 use crate::cluster::{Node, wait_for_agreement, wait_until};
 use crate::common::agent::Kind::{Reference, Serfling};
@@ -292,6 +297,45 @@ fn leave_command_warns_of_unconfirmed_events_and_succeeds() {
         nodes[0].agent.wait_exit();
         assert_eq!(nodes[0].agent.log().matches(warning).count(), 1);
     }
+}
+
+#[cfg(feature = "http")]
+#[test]
+fn leave_over_http_returns_the_unconfirmed_events() {
+    let address = format!("127.0.0.1:{}", free_port());
+    let leaver = Node::start(Serfling, "leaver", &[&format!("-http-addr={address}")]);
+    let peer = Node::joining(Serfling, "peer", &leaver, &[]);
+    let mut nodes = vec![leaver, peer];
+    wait_for_agreement(&mut nodes, 2);
+    terminate(&mut nodes[1]);
+    send(&mut nodes[0], 0..3);
+    let mut stream = TcpStream::connect(&address).unwrap();
+    let request = format!("PUT /v1/agent/leave HTTP/1.1\r\nHost: {address}\r\n\r\n");
+    stream.write_all(request.as_bytes()).unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    assert!(
+        response.contains(r#"{"UnconfirmedEvents":3}"#),
+        "{response}"
+    );
+}
+
+#[test]
+fn embedded_server_returns_the_unconfirmed_events_of_its_leave() {
+    let mut peer = Node::start(Serfling, "peer", &[]);
+    let mut config = SerfConfig::new("leaver", "127.0.0.1:0".parse().unwrap());
+    config.gossip.seeds = vec![peer.gossip_addr()];
+    config.broadcast_timeout = Duration::from_millis(500);
+    let mut server = Server::serf(config, Default::default()).unwrap();
+    while !server.node().cluster().has_found_cluster() {
+        server.turn(None).unwrap();
+    }
+    terminate(&mut peer);
+    let sent = server.with_cluster(|serf, now| serf.user_event(now, "deploy", b"", false));
+    sent.unwrap();
+    server.leave();
+    assert_eq!(server.run().unwrap(), Exit::LeftUnconfirmed { events: 1 });
 }
 
 /// Serf promises no order: it handles waiting messages last in, first out, so a stall of the Serf agent reverses a few packets.

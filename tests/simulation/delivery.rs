@@ -40,6 +40,7 @@ impl Scenario {
     fn with(seed: u64, count: usize, configure: fn(&mut SerfConfig)) -> Self {
         let mut world = World::new(seed);
         world.journal = Some(Vec::new());
+        world.stream_delays = Some(Vec::new());
         let mut scenario = Self {
             world,
             history: History::new(10 * MILLISECOND),
@@ -95,6 +96,8 @@ impl Scenario {
     }
 
     fn check(&mut self) {
+        let delays = self.world.stream_delays.get_or_insert_default();
+        self.history.record_stream_delays(delays);
         for told in self.world.journal.replace(Vec::new()).unwrap() {
             if matches!(told.event, NodeEvent::Event(Event::Query(_))) {
                 self.queried.push(told.node);

@@ -84,6 +84,7 @@ fn response_shape_matches_command_for_every_outcome() {
         (Outcome::Done(Ok(())), ""),
         (Outcome::Done(Err(error())), "no"),
         (Outcome::Left, ""),
+        (Outcome::LeftUnconfirmed { events: 3 }, ""),
         // One of two addresses responded.
         (joined(1), ""),
         (joined(0), "1 error occurred:\n\t* nobody there\n\n"),

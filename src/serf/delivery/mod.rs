@@ -39,7 +39,7 @@ use super::context::Context;
 use super::history::History;
 use super::message::UserEventMessage;
 use super::snapshot::{Recovered, SavedCursor, Snapshot};
-use crate::gossip::codec::extension::{Extensions, RecordType};
+use crate::gossip::codec::extension::Extensions;
 use crate::gossip::{Queue, RequestEvent};
 use crate::model::{ClusterError, Event, NodeName, StreamId};
 
@@ -227,9 +227,9 @@ impl Delivery {
         Ok(ENTRY_BYTES + self.encoded.len())
     }
 
-    /// Whether an event has an ID.
+    /// Whether an event has a valid ID. Any other event is anonymous.
     pub(super) fn is_identified(event: &UserEventMessage<'_>) -> bool {
-        event.extensions.get(RecordType::EventId).is_some()
+        EventId::decode(event.extensions).is_some()
     }
 
     /// Handles a received event, which is encoded as `message`. Returns whether it is new, and should be forwarded.

@@ -149,3 +149,21 @@ fn slow_first_sync_delivers_no_old_events() {
         );
     }
 }
+
+/// Each new node replaces an earlier one and joins the previous newcomer, so estimates of event times pass through many nodes.
+#[test]
+fn newcomers_on_a_lossy_network_deliver_no_stale_events() {
+    for (seed, loss) in [(29, 0.0), (30, 0.01), (31, 0.01), (32, 0.1)] {
+        let mut scenario = Scenario::new(seed, 6);
+        scenario.world.network.loss = loss;
+        for round in 0..40 {
+            let node = 2 + round % 4;
+            scenario.stream(&[0], 20, 50 * MILLISECOND);
+            scenario.destroy(node);
+            scenario.start(node);
+            scenario.world.join(node, 2 + (round + 3) % 4);
+        }
+        scenario.world.network.loss = 0.0;
+        scenario.assert_complete_after(40 * SECOND);
+    }
+}
