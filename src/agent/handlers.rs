@@ -1,21 +1,24 @@
-//! Schedules event handlers, the shell commands that run for events and queries. This core has no processes and no clock.
+//! Schedules event handlers, the shell commands that run for events and queries. This core is sans-I/O: it starts no processes
+//! and reads no clock.
 //!
-//! As in Serf, commands run one at a time: event by event, and for each event in the order of the configuration. A command counts as
-//! finished when it has exited and its output is closed; background jobs that keep the output open are waited for only briefly.
-//! Unlike in Serf, a slow command does not block everything else:
+//! As in Serf, commands run one at a time: event by event, and for each event in the order of the configuration. A command
+//! counts as finished when it has exited and its output is closed; background jobs that keep the output open are waited for only
+//! briefly. Unlike in Serf, a slow command does not cause indefinite head-of-line blocking:
 //!
-//! - After `max_delay`, other handlers proceed beside it.
-//! - A query starts beside it shortly before the query's deadline.
+//! - After `max_delay`, other handlers run concurrently with the slow command.
+//! - A query handler starts shortly before the query's deadline, even if another command is still running.
 //!
-//! Invariants: a command never runs concurrently with itself for user and member events, and receives them in order. The same holds
-//! for all handlers of queries with one name. Streams receive an event before the handlers do, and never wait for them.
+//! Invariants: a command never runs concurrently with itself for user and member events, and receives those events in order. The
+//! same holds for all handlers of queries with one name. Streams receive an event before the handlers do, and never wait for
+//! handlers.
 //!
-//! [`Handlers::poll_command`] returns the commands to start and stop, and the owner passes in their output and exit. The output of a
-//! successful query handler is the response.
+//! [`Handlers::poll_command`] returns the processes to start and signal, and the owner passes in their output and exit status.
+//! The output of a successful query handler is the query's response.
 //!
 //! Source: hashicorp/serf, `cmd/serf/command/agent/event_handler.go` and `invoke.go`.
 
 mod invocation;
+mod job;
 mod outcomes;
 mod queue;
 
@@ -26,10 +29,11 @@ use std::time::{Duration, Instant};
 use log::{debug, error, warn};
 use signal_hook::consts::{SIGKILL, SIGTERM};
 
-pub(super) use self::invocation::child;
-pub(crate) use self::invocation::tags;
+pub(super) use self::invocation::child_spec;
+pub(crate) use self::invocation::format_tags;
 pub use self::invocation::{EventScript, InvalidHandler};
-use self::outcomes::{PendingOutcomes, outcome_of};
+use self::job::{Job, OUTPUT_BYTES_MAX, OutputTail, Run, TimerAction, is_busy};
+use self::outcomes::{PendingOutcomes, outcome_from_exit};
 use self::queue::{Candidate, Queue, matching_commands};
 use crate::model::{Event, HandlerFigures, Histogram, MemoryBudget, QueryId, QueryOutcome};
 use crate::reactor::{ChildError, ChildEvent};
@@ -37,23 +41,19 @@ use crate::serf::UnhandledEvent;
 use crate::util::log_batch::LogBatch;
 
 /// A command that runs longer than this is logged as slow (Serf's `warnSlow`).
-const SLOW: Duration = Duration::from_secs(1);
+const SLOW_THRESHOLD: Duration = Duration::from_secs(1);
 /// How long the next command waits for a command's output to close after its exit. Most background jobs finish by then, so handlers
 /// see no difference from Serf.
 const BACKGROUND_WAIT: Duration = Duration::from_millis(1500);
 /// A query stops waiting for other commands this long before its deadline, or halfway there if that is later.
-const QUERY_RESERVE: Duration = Duration::from_secs(2);
+const QUERY_START_MARGIN: Duration = Duration::from_secs(2);
 /// The response to a query is sent this long before the deadline, or when a quarter of the time is left.
-const ANSWER_MARGIN: Duration = Duration::from_millis(500);
-/// Only this many bytes at the end of a command's output are kept (Serf's `maxBufSize`).
-pub const OUTPUT_BYTES_MAX: usize = 8 * 1024;
+const RESPONSE_MARGIN: Duration = Duration::from_millis(500);
 /// This many bytes of a failed command's output are logged with the failure.
 const LOGGED_BYTES_MAX: usize = 512;
 /// Time between SIGTERM and SIGKILL.
-const GRACE: Duration = Duration::from_secs(5);
-/// Most concurrent runs of one command for queries with different names.
-const CONCURRENT_QUERIES_MAX: usize = 8;
-/// Most queued events and queries. Beyond this limit the oldest are dropped.
+const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
+/// Maximum number of queued events and queries. Beyond this limit, the oldest are dropped.
 const QUEUE_MAX: usize = 16_384;
 
 /// An operation for the owner to perform.
@@ -70,8 +70,8 @@ pub enum HandlerCommand {
     },
     /// Send a signal to a command and all processes that it started.
     Signal(u64, i32),
-    /// Answer a query with the output of its handler.
-    Answer {
+    /// Respond to a query with the output of its handler.
+    Respond {
         /// The query.
         query: QueryId,
         /// The query's name, for the log.
@@ -83,64 +83,10 @@ pub enum HandlerCommand {
     Outcome(QueryId, QueryOutcome),
 }
 
-/// A command that is running or has left background jobs behind.
-#[derive(Debug)]
-struct Job {
-    command: Arc<str>,
-    /// `None` once the result has been reported. Further output is discarded.
-    run: Option<Run>,
-}
-
-#[derive(Debug)]
-struct Run {
-    event: Arc<Event>,
-    output: Tail,
-    /// Standard error, if it is captured separately.
-    errors: Tail,
-    started: Instant,
-    /// `None` while the process is running.
-    result: Option<Result<(), ChildError>>,
-    /// Whether the result has been added to the outcome of its query.
-    is_recorded: bool,
-    /// Whether the command was signaled because it exceeded the timeout.
-    is_terminated: bool,
-    /// The next deadline and its action.
-    due: Option<(Instant, Due)>,
-}
-
-/// The last bytes of a command's output.
-#[derive(Debug, Default)]
-struct Tail {
-    bytes: VecDeque<u8>,
-    written: u64,
-}
-
-impl Tail {
-    fn extend(&mut self, bytes: &[u8]) {
-        self.written += bytes.len() as u64;
-        self.bytes.extend(bytes);
-        let excess = self.bytes.len().saturating_sub(OUTPUT_BYTES_MAX);
-        self.bytes.drain(..excess);
-    }
-}
-
-/// The action to take at a command's deadline.
-#[derive(Debug, Clone, Copy)]
-enum Due {
-    /// Log that the command is slow.
-    Warning,
-    Termination,
-    Kill,
-    /// The outcome stops waiting for background jobs. The response waits for their output until the given time.
-    Outcome(Instant),
-    /// Treat the output as complete and report the result.
-    Report,
-}
-
 /// The event handler scheduler.
 #[derive(Debug, Default)]
 pub struct Handlers {
-    /// Longest time that other handlers wait for a running command.
+    /// Maximum time that other handlers wait for a running command.
     max_delay: Duration,
     /// Maximum run time of a command; `None` for no limit.
     timeout: Option<Duration>,
@@ -153,21 +99,21 @@ pub struct Handlers {
     memory: MemoryBudget,
     next_sequence: u64,
     /// The sequence number of the latest event whose handlers have started. Commands for earlier events have been overtaken.
-    latest_started: u64,
-    /// The job that the next command waits for, and until when.
-    awaited: Option<(u64, Instant)>,
-    /// When the next query stops waiting for that job.
-    query_starts: Option<Instant>,
+    latest_started_sequence: u64,
+    /// The ID of the job that the next command waits for, and the deadline of that wait.
+    blocking_job: Option<(u64, Instant)>,
+    /// When the next query stops waiting for the blocking job.
+    query_start_at: Option<Instant>,
     jobs: BTreeMap<u64, Job>,
     outcomes: PendingOutcomes,
-    next_job: u64,
-    /// The first job that was started during shutdown.
+    next_job_id: u64,
+    /// Shutdown waits for the jobs from this ID on.
     first_draining_job: Option<u64>,
     counters: HandlerFigures,
     /// Number of events that the full queue has dropped since the last log line.
     unlogged_drops: LogBatch<u64>,
     /// Run times of the commands that have exited.
-    pub(super) times: Histogram,
+    pub(super) run_times: Histogram,
     commands: VecDeque<HandlerCommand>,
 }
 
@@ -185,7 +131,7 @@ impl Handlers {
 
     /// Limits the queue to its share of `memory`.
     #[must_use]
-    pub fn within(self, memory: MemoryBudget) -> Self {
+    pub fn with_memory_budget(self, memory: MemoryBudget) -> Self {
         Self { memory, ..self }
     }
 
@@ -195,7 +141,7 @@ impl Handlers {
     }
 
     /// The `handlers` section of `stats`.
-    pub fn figures(&self) -> HandlerFigures {
+    pub fn stats(&self) -> HandlerFigures {
         HandlerFigures {
             queued: self.queued() as u64,
             ..self.counters
@@ -204,14 +150,14 @@ impl Handlers {
 
     /// Records that the agent has begun to shut down.
     pub(super) const fn start_draining(&mut self) {
-        self.first_draining_job = Some(self.next_job);
+        self.first_draining_job = Some(self.next_job_id);
     }
 
     /// Whether no event is queued, and the commands that were started during shutdown have exited. Earlier commands may outlive
     /// the agent, as in Serf.
     pub(super) fn is_drained(&self) -> bool {
         let mut jobs = self.jobs.range(self.first_draining_job.unwrap_or(0)..);
-        self.figures().queued == 0 && !jobs.any(|(_, job)| job.running().is_some())
+        self.stats().queued == 0 && !jobs.any(|(_, job)| job.running().is_some())
     }
 
     /// Removes the queued user events, so that the next run of the agent can [restore](Self::restore) them. Shutdown then waits for
@@ -266,13 +212,13 @@ impl Handlers {
         let mut commands = None;
         if let Event::Query(query) = &event {
             let matching = commands.insert(matching_commands(&self.scripts, &event));
-            self.outcomes.expect(query.id, matching.len());
+            self.outcomes.register(query.id, matching.len());
         }
         self.queue_for(&event)
             .push(sequence, event, commands, started);
         while self.queued() > QUEUE_MAX || self.queued_bytes() > self.memory.handler_queue_bytes() {
             let queues = [&mut self.events, &mut self.queries].into_iter();
-            let oldest = queues.min_by_key(|queue| queue.oldest().unwrap_or(u64::MAX));
+            let oldest = queues.min_by_key(|queue| queue.oldest_sequence().unwrap_or(u64::MAX));
             if let Some(Event::Query(query)) = oldest.and_then(Queue::drop_oldest).as_deref() {
                 let outcome = self.outcomes.discard(query.id);
                 self.commands
@@ -306,12 +252,12 @@ impl Handlers {
             let jobs = &self.jobs;
             let is_busy = |command: &str, event: &Event| is_busy(jobs, command, event);
             let query = self.queries.peek(&self.scripts, is_busy);
-            if self.awaited.is_some() {
+            if self.blocking_job.is_some() {
                 let Some(query) = query else { break };
-                let starts = query_start(now, &query.event);
-                let starts = self.query_starts.map_or(starts, |at| at.min(starts));
-                if now < starts {
-                    self.query_starts = Some(starts);
+                let start_at = query_start_time(now, &query.event);
+                let start_at = self.query_start_at.map_or(start_at, |at| at.min(start_at));
+                if now < start_at {
+                    self.query_start_at = Some(start_at);
                     return;
                 }
                 self.start(now, query);
@@ -322,20 +268,21 @@ impl Handlers {
             let Some(next) = candidates.min_by_key(|candidate| candidate.sequence) else {
                 break;
             };
-            // A handler that has been overtaken catches up on its own, or it would delay the others again with every run.
-            if next.sequence >= self.latest_started {
-                self.latest_started = next.sequence;
-                self.awaited = Some((self.next_job, now + self.max_delay));
+            // A handler that has been overtaken works through its backlog without blocking, or it would delay the other handlers
+            // again with every run.
+            if next.sequence >= self.latest_started_sequence {
+                self.latest_started_sequence = next.sequence;
+                self.blocking_job = Some((self.next_job_id, now + self.max_delay));
             }
             self.start(now, next);
         }
-        self.query_starts = None;
+        self.query_start_at = None;
     }
 
-    /// Stops waiting for the awaited job if its time is up.
+    /// Stops waiting for the blocking job once its deadline has passed.
     fn expire_wait(&mut self, now: Instant) {
-        if let Some((number, _)) = self.awaited.take_if(|(_, until)| *until <= now)
-            && let Some(job) = self.jobs.get(&number)
+        if let Some((job_id, _)) = self.blocking_job.take_if(|(_, deadline)| *deadline <= now)
+            && let Some(job) = self.jobs.get(&job_id)
             && let Some(run) = job.running()
         {
             warn!(
@@ -347,44 +294,44 @@ impl Handlers {
     }
 
     fn start(&mut self, now: Instant, candidate: Candidate) {
-        self.queue_for(&candidate.event).take(&candidate);
+        self.queue_for(&candidate.event).mark_started(&candidate);
         let Candidate { command, event, .. } = candidate;
         if matches!(*event, Event::Query(_)) {
-            self.query_starts = None;
+            self.query_start_at = None;
         }
-        let number = self.next_job;
-        self.next_job += 1;
+        let job_id = self.next_job_id;
+        self.next_job_id += 1;
         self.counters.started += 1;
         self.counters.running += 1;
-        let due = match self.timeout {
-            Some(timeout) if timeout <= SLOW => (now + timeout, Due::Termination),
-            _ => (now + SLOW, Due::Warning),
+        let timer = match self.timeout {
+            Some(timeout) if timeout <= SLOW_THRESHOLD => (now + timeout, TimerAction::Terminate),
+            _ => (now + SLOW_THRESHOLD, TimerAction::WarnSlow),
         };
         let run = Run {
             event: Arc::clone(&event),
-            output: Tail::default(),
-            errors: Tail::default(),
+            output: OutputTail::default(),
+            stderr: OutputTail::default(),
             started: now,
             result: None,
             is_recorded: false,
             is_terminated: false,
-            due: Some(due),
+            timer: Some(timer),
         };
         self.commands.push_back(HandlerCommand::Launch {
-            job: number,
+            job: job_id,
             script: Arc::clone(&command),
             event,
         });
         let run = Some(run);
-        self.jobs.insert(number, Job { command, run });
+        self.jobs.insert(job_id, Job { command, run });
     }
 
-    /// How long to wait for the background jobs of job `number`. The time halves with each earlier run of the same command whose
+    /// How long to wait for the background jobs that a command has left. The time halves with each earlier run of the same command whose
     /// background jobs are still alive, so a handler that starts a daemon for every event soon stops delaying the queue.
-    fn background_wait(&self, number: u64, command: &str) -> Duration {
-        let others = self.jobs.iter().filter(|(other, _)| **other != number);
+    fn background_wait(&self, job_id: u64, command: &str) -> Duration {
+        let other_jobs = self.jobs.iter().filter(|(other, _)| **other != job_id);
         let lingering =
-            others.filter(|(_, job)| *job.command == *command && job.running().is_none());
+            other_jobs.filter(|(_, job)| *job.command == *command && job.running().is_none());
         BACKGROUND_WAIT / (1 << lingering.count().min(31))
     }
 
@@ -393,18 +340,18 @@ impl Handlers {
         let run = self.jobs.get_mut(&job).and_then(|job| job.run.as_mut());
         match (event, run) {
             (ChildEvent::Output(bytes), Some(run)) => run.output.extend(&bytes),
-            (ChildEvent::Errors(bytes), Some(run)) => run.errors.extend(&bytes),
+            (ChildEvent::Errors(bytes), Some(run)) => run.stderr.extend(&bytes),
             (ChildEvent::Exited(result), _) => self.handle_exit(now, job, result),
-            (ChildEvent::Closed, _) => self.handle_closed(now, job),
+            (ChildEvent::Closed, _) => self.handle_output_closed(now, job),
             _ => {}
         }
     }
 
     /// Handles the exit of a command's process. Background jobs may continue to produce output.
-    fn handle_exit(&mut self, now: Instant, number: u64, result: Result<(), ChildError>) {
+    fn handle_exit(&mut self, now: Instant, job_id: u64, result: Result<(), ChildError>) {
         let job = self
             .jobs
-            .get_mut(&number)
+            .get_mut(&job_id)
             .filter(|job| job.running().is_some());
         let Some(Job {
             command,
@@ -415,81 +362,86 @@ impl Handlers {
         };
         self.counters.running -= 1;
         self.counters.failed += u64::from(result.is_err());
-        let took = now.saturating_duration_since(run.started);
-        self.times.add(took);
-        let settled = now + BACKGROUND_WAIT;
-        run.due = Some(match &*run.event {
+        let elapsed = now.saturating_duration_since(run.started);
+        self.run_times.add(elapsed);
+        let background_deadline = now + BACKGROUND_WAIT;
+        run.timer = Some(match &*run.event {
             Event::Query(query) if result.is_ok() => {
-                let left = query.deadline.saturating_duration_since(now);
-                let complete = now + left - ANSWER_MARGIN.min(left / 4);
-                if settled < complete {
-                    (settled, Due::Outcome(complete))
+                let remaining = query.deadline.saturating_duration_since(now);
+                let response_deadline = now + remaining - RESPONSE_MARGIN.min(remaining / 4);
+                if background_deadline < response_deadline {
+                    (
+                        background_deadline,
+                        TimerAction::ReportOutcome(response_deadline),
+                    )
                 } else {
-                    (complete, Due::Report)
+                    (response_deadline, TimerAction::Finish)
                 }
             }
-            _ => (settled, Due::Report),
+            _ => (background_deadline, TimerAction::Finish),
         });
         run.result = Some(result);
         let (command, event) = (Arc::clone(command), Arc::clone(&run.event));
-        let awaited = self.awaited.filter(|(awaited, _)| *awaited == number);
-        if let Some((_, until)) = awaited {
-            let wait = self.background_wait(number, &command);
-            self.awaited = Some((number, until.min(now + wait)));
+        let blocking_job = self.blocking_job.filter(|(id, _)| *id == job_id);
+        if let Some((_, deadline)) = blocking_job {
+            let wait = self.background_wait(job_id, &command);
+            self.blocking_job = Some((job_id, deadline.min(now + wait)));
         }
-        // The event queue is not scanned while a job is awaited, so nothing in it was skipped because of that job.
-        if awaited.is_none() || matches!(*event, Event::Query(_)) {
-            self.queue_for(&event).rewind();
+        // The event queue is not scanned while a job is blocking, so no event was skipped because of that job.
+        if blocking_job.is_none() || matches!(*event, Event::Query(_)) {
+            self.queue_for(&event).reset_scan();
         }
         self.start_ready(now);
     }
 
     /// Handles the final event of a job: the command has exited, and all of its background jobs have closed the output.
-    fn handle_closed(&mut self, now: Instant, number: u64) {
-        self.report(number);
-        self.jobs.remove(&number);
-        self.awaited.take_if(|(awaited, _)| *awaited == number);
+    fn handle_output_closed(&mut self, now: Instant, job_id: u64) {
+        self.finish_run(job_id);
+        self.jobs.remove(&job_id);
+        self.blocking_job.take_if(|(id, _)| *id == job_id);
         self.start_ready(now);
     }
 
-    /// Reports a command's result: logs errors and output, and responds to the query, if any.
-    fn report(&mut self, number: u64) {
-        let outcome = self.record_outcome(number);
-        let Some(job) = self.jobs.get_mut(&number) else {
+    /// Finishes a run: logs its errors and output, and emits the response and the outcome if the event is a query.
+    fn finish_run(&mut self, job_id: u64) {
+        let outcome = self.record_outcome(job_id);
+        let Some(job) = self.jobs.get_mut(&job_id) else {
             return;
         };
         let Some(run) = job.run.take() else {
             return;
         };
         let command = &job.command;
-        if run.output.written > OUTPUT_BYTES_MAX as u64 {
+        if run.output.total_bytes > OUTPUT_BYTES_MAX as u64 {
             warn!(
                 "agent: Script '{command}' generated {} bytes of output, truncated to {OUTPUT_BYTES_MAX}",
-                run.output.written
+                run.output.total_bytes
             );
         }
-        let (output, errors) = (Vec::from(run.output.bytes), Vec::from(run.errors.bytes));
+        let (output, stderr) = (Vec::from(run.output.bytes), Vec::from(run.stderr.bytes));
         debug!(
             "agent: Event '{}' script output: {}",
-            invocation::kind(&run.event),
+            invocation::event_type(&run.event),
             String::from_utf8_lossy(&output)
         );
-        let answer = match run.result {
+        let response = match run.result {
             Some(Err(error)) => {
-                let printed = last_lines(if errors.is_empty() { &output } else { &errors });
-                error!(subject = *command; "agent: Error invoking script '{command}': {error}{printed}");
+                let excerpt =
+                    format_output_excerpt(if stderr.is_empty() { &output } else { &stderr });
+                error!(subject = *command; "agent: Error invoking script '{command}': {error}{excerpt}");
                 None
             }
             _ => {
-                if !errors.is_empty() {
-                    let printed = last_lines(&errors);
-                    warn!(subject = *command; "agent: Script '{command}' printed errors{printed}");
+                if !stderr.is_empty() {
+                    let excerpt = format_output_excerpt(&stderr);
+                    warn!(subject = *command; "agent: Script '{command}' printed errors{excerpt}");
                 }
-                (!output.is_empty() && !self.is_preceded(number, &run.event)).then_some(output)
+                (!output.is_empty() && !self.has_earlier_responder(job_id, &run.event))
+                    .then_some(output)
             }
         };
-        if let (Event::Query(query), Some(payload)) = (&*run.event, answer) {
-            self.commands.push_back(HandlerCommand::Answer {
+        if let (Event::Query(query), Some(payload)) = (&*run.event, response) {
+            self.commands.push_back(HandlerCommand::Respond {
                 query: query.id,
                 name: query.name.clone(),
                 payload,
@@ -499,32 +451,35 @@ impl Handlers {
         self.commands.extend(outcome);
     }
 
-    /// Adds the result of an exited handler to the outcome of its query, once. Returns the report if it was the last handler.
-    fn record_outcome(&mut self, number: u64) -> Option<HandlerCommand> {
-        let run = self.jobs.get_mut(&number)?.run.as_mut()?;
+    /// Adds the result of an exited handler to the outcome of its query, at most once. Returns the command that reports the
+    /// outcome if this was the last handler.
+    fn record_outcome(&mut self, job_id: u64) -> Option<HandlerCommand> {
+        let run = self.jobs.get_mut(&job_id)?.run.as_mut()?;
         let (Event::Query(query), Some(result)) = (&*run.event, &run.result) else {
             return None;
         };
         if std::mem::replace(&mut run.is_recorded, true) {
             return None;
         }
-        let has_errors = result.is_err() && !run.errors.bytes.is_empty();
-        let tail = if has_errors {
-            &mut run.errors
+        let has_stderr = result.is_err() && !run.stderr.bytes.is_empty();
+        let tail = if has_stderr {
+            &mut run.stderr
         } else {
             &mut run.output
         };
         let outcome =
-            outcome_of(result, run.is_terminated).with_output(tail.bytes.make_contiguous());
+            outcome_from_exit(result, run.is_terminated).with_output(tail.bytes.make_contiguous());
         let combined = self.outcomes.record(query.id, outcome)?;
         Some(HandlerCommand::Outcome(query.id, combined))
     }
 
     /// Whether an earlier handler of the same event has succeeded with output, and will respond once that output is complete.
-    fn is_preceded(&self, number: u64, event: &Arc<Event>) -> bool {
-        let earlier = self.jobs.range(..number);
+    fn has_earlier_responder(&self, job_id: u64, event: &Arc<Event>) -> bool {
+        let earlier = self.jobs.range(..job_id);
         earlier.filter_map(|(_, job)| job.run.as_ref()).any(|run| {
-            Arc::ptr_eq(&run.event, event) && run.result == Some(Ok(())) && run.output.written > 0
+            Arc::ptr_eq(&run.event, event)
+                && run.result == Some(Ok(()))
+                && run.output.total_bytes > 0
         })
     }
 
@@ -534,44 +489,46 @@ impl Handlers {
             .take_due(now)
             .into_iter()
             .for_each(log_drops);
-        let due = |(number, job): (&u64, &Job)| {
-            let (_, due) = job.run.as_ref()?.due.filter(|(at, _)| *at <= now)?;
-            Some((*number, due))
+        let expired_timer = |(job_id, job): (&u64, &Job)| {
+            let (_, action) = job.run.as_ref()?.timer.filter(|(at, _)| *at <= now)?;
+            Some((*job_id, action))
         };
-        while let Some((number, due)) = self.jobs.iter().find_map(due) {
-            if let Due::Report = due {
-                self.report(number);
+        while let Some((job_id, action)) = self.jobs.iter().find_map(expired_timer) {
+            if let TimerAction::Finish = action {
+                self.finish_run(job_id);
                 continue;
             }
-            if let Due::Outcome(_) = due {
-                let outcome = self.record_outcome(number);
+            if let TimerAction::ReportOutcome(_) = action {
+                let outcome = self.record_outcome(job_id);
                 self.commands.extend(outcome);
             }
             let Some(Job {
                 command,
                 run: Some(run),
-            }) = self.jobs.get_mut(&number)
+            }) = self.jobs.get_mut(&job_id)
             else {
                 break;
             };
-            run.due = match due {
-                Due::Warning => {
-                    warn!("agent: Script '{command}' slow, execution exceeding {SLOW:?}");
+            run.timer = match action {
+                TimerAction::WarnSlow => {
+                    warn!("agent: Script '{command}' slow, execution exceeding {SLOW_THRESHOLD:?}");
                     self.timeout
-                        .map(|timeout| (run.started + timeout, Due::Termination))
+                        .map(|timeout| (run.started + timeout, TimerAction::Terminate))
                 }
-                Due::Termination => {
+                TimerAction::Terminate => {
                     error!("agent: Script '{command}' exceeded handler_timeout: terminating it");
                     self.counters.timeouts += 1;
                     run.is_terminated = true;
                     self.commands
-                        .push_back(HandlerCommand::Signal(number, SIGTERM));
-                    Some((now + GRACE, Due::Kill))
+                        .push_back(HandlerCommand::Signal(job_id, SIGTERM));
+                    Some((now + KILL_GRACE_PERIOD, TimerAction::Kill))
                 }
-                Due::Outcome(complete) => Some((complete, Due::Report)),
-                Due::Kill | Due::Report => {
+                TimerAction::ReportOutcome(response_deadline) => {
+                    Some((response_deadline, TimerAction::Finish))
+                }
+                TimerAction::Kill | TimerAction::Finish => {
                     self.commands
-                        .push_back(HandlerCommand::Signal(number, SIGKILL));
+                        .push_back(HandlerCommand::Signal(job_id, SIGKILL));
                     None
                 }
             };
@@ -581,13 +538,14 @@ impl Handlers {
 
     /// When to call [`handle_timeout`](Self::handle_timeout).
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let awaited = self.awaited.filter(|_| self.queued() > 0);
-        let until = awaited.map(|(_, until)| until);
+        let blocking_job = self.blocking_job.filter(|_| self.queued() > 0);
+        let deadline = blocking_job.map(|(_, deadline)| deadline);
         let runs = self.jobs.values().filter_map(|job| job.run.as_ref());
-        let due = runs.filter_map(|run| Some(run.due?.0));
+        let timers = runs.filter_map(|run| Some(run.timer?.0));
         let log_at = self.unlogged_drops.poll_timeout();
-        due.chain(until)
-            .chain(self.query_starts)
+        timers
+            .chain(deadline)
+            .chain(self.query_start_at)
             .chain(log_at)
             .min()
     }
@@ -598,39 +556,13 @@ impl Handlers {
     }
 }
 
-impl Job {
-    /// The run, while the command's process is alive.
-    fn running(&self) -> Option<&Run> {
-        self.run.as_ref().filter(|run| run.result.is_none())
-    }
-}
-
-/// Whether `command` has to wait for a running job before it handles `event`. This upholds the invariants of the module.
-fn is_busy(jobs: &BTreeMap<u64, Job>, command: &str, event: &Event) -> bool {
-    let mut query_runs = 0;
-    jobs.values().any(|job| {
-        let Some(run) = job.running() else {
-            return false;
-        };
-        let same_command = *job.command == *command;
-        match (&*run.event, event) {
-            (Event::Query(running), Event::Query(next)) => {
-                query_runs += usize::from(same_command);
-                running.name == next.name || query_runs == CONCURRENT_QUERIES_MAX
-            }
-            (Event::Query(_), _) | (_, Event::Query(_)) => false,
-            _ => same_command,
-        }
-    })
-}
-
-/// When a query that is next in line at `now` stops waiting for other commands.
-fn query_start(now: Instant, event: &Event) -> Instant {
+/// When a query that reaches the head of the queue at `now` stops waiting for other commands.
+fn query_start_time(now: Instant, event: &Event) -> Instant {
     let Event::Query(query) = event else {
         return now;
     };
-    let left = query.deadline.saturating_duration_since(now);
-    now + (left - QUERY_RESERVE.min(left / 2))
+    let remaining = query.deadline.saturating_duration_since(now);
+    now + (remaining - QUERY_START_MARGIN.min(remaining / 2))
 }
 
 fn log_drops(count: u64) {
@@ -638,7 +570,7 @@ fn log_drops(count: u64) {
 }
 
 /// Formats the tail of a command's output as the suffix of a log line.
-fn last_lines(output: &[u8]) -> String {
+fn format_output_excerpt(output: &[u8]) -> String {
     let output = output.trim_ascii_end();
     let last = output.len().saturating_sub(LOGGED_BYTES_MAX);
     match output.get(last..) {

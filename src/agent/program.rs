@@ -16,7 +16,7 @@ use super::StartError;
 use super::config::{Config, RPC_AUTH_VARIABLE};
 #[cfg(feature = "mdns")]
 use super::discovery::Discovery;
-use super::handlers::{HandlerCommand, Handlers, child};
+use super::handlers::{HandlerCommand, Handlers, child_spec};
 use super::joining::Joining;
 use super::log::{LogControl, say_error};
 use super::metrics::{self, Reporter};
@@ -100,7 +100,8 @@ impl Program {
         let (scripts, max_delay) = (&config.event_handlers, config.handler_max_delay);
         let mut program = Self {
             joining: node.with_cluster(now, |serf| Joining::start(now, &config, serf)),
-            handlers: Handlers::new(scripts, max_delay, timeout).within(config.memory_budget()),
+            handlers: Handlers::new(scripts, max_delay, timeout)
+                .with_memory_budget(config.memory_budget()),
             config,
             ..Self::default()
         };
@@ -444,13 +445,13 @@ impl Program {
                         script,
                         hidden: HIDDEN,
                         errors_apart: self.config.handler_stdout_only,
-                        ..child(&event, node.cluster().local())
+                        ..child_spec(&event, node.cluster().local())
                     }));
                 }
                 HandlerCommand::Signal(job, signal) => {
                     return Some(Command::SignalChild(job, signal));
                 }
-                HandlerCommand::Answer {
+                HandlerCommand::Respond {
                     query,
                     name,
                     payload,
@@ -468,10 +469,10 @@ impl Program {
                 }
             }
         }
-        let (figures, stats) = (self.handlers.figures(), node.owner_stats());
+        let (figures, stats) = (self.handlers.stats(), node.owner_stats());
         if stats.handlers != Some(figures) {
             stats.handlers = Some(figures);
-            stats.handler_times = self.handlers.times;
+            stats.handler_times = self.handlers.run_times;
         }
         self.commands.pop_front()
     }

@@ -21,7 +21,7 @@ use super::rpc::{LOOK_UP, connect};
 use super::texts::fill;
 use super::{Result, fail};
 use crate::agent::config::format_duration;
-use crate::agent::handlers::tags;
+use crate::agent::handlers::format_tags;
 use crate::client::{Client, Stats};
 use crate::model::{Member, MemberStatus, Tags};
 use crate::util::sort;
@@ -277,7 +277,7 @@ pub(super) fn row(member: &Member, detailed: bool) -> Vec<String> {
         member.name.to_string(),
         member.socket_addr().to_string(),
         member.status.to_string(),
-        tags(member),
+        format_tags(member),
     ];
     if detailed {
         let versions = member.delegate;

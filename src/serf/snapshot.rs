@@ -1,11 +1,11 @@
-//! The snapshot: the state that a node needs after a restart to rejoin its cluster and resume its events where it stopped.
+//! The snapshot: the state that a node needs after a restart to rejoin its cluster and resume event delivery.
 //!
 //! The file is an append-only log with occasional compaction, in [Serf's format](mod@format).
 //!
-//! This module does no I/O. A [`Snapshot`] is created from the content of the file, which a crash or a power failure may have
-//! damaged. It records changes and returns [`SnapshotCommand`]s, at most one write per flush interval.
+//! This module performs no I/O. A [`Snapshot`] is parsed from the content of the file, which a crash or a power failure may have
+//! damaged. It then batches changes and returns them as [`SnapshotCommand`]s, at most one write per flush interval.
 //!
-//! Invariant: after an unreadable line or a failed write, the file is replaced before anything is appended. Changes are batched
+//! Invariant: after a malformed line or a failed write, the file is rewritten before anything is appended. Changes accumulate
 //! while a write is in progress, and a batch that would make the file too large triggers a compaction instead.
 
 mod format;
@@ -15,12 +15,12 @@ use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
 pub use self::format::{AfterLeave, Clocks, Recovered, SavedCursor, UnhandledEvent};
-use self::format::{END, RUN};
+use self::format::{SHUTDOWN_MARKER, START_MARKER};
 use crate::model::{MemberEvent, MemberEventKind, NodeName};
 use crate::util::lossless;
 use crate::why::LastRun;
 
-/// The default for the longest delay before new lines are appended.
+/// The default for the maximum delay before new lines are appended.
 pub const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 /// Delay before the next attempt after a failed write.
 pub const RETRY_INTERVAL: Duration = Duration::from_secs(30);
@@ -38,63 +38,63 @@ pub enum SnapshotCommand {
     Sync,
 }
 
-/// The content of the file, and changes that are not written yet.
+/// An in-memory copy of the snapshot, which tracks the changes that have not been written yet.
 #[derive(Debug)]
 pub struct Snapshot {
     after_leave: AfterLeave,
-    leaving: bool,
+    is_leaving: bool,
     last_run: LastRun,
-    /// The latest marker of this run.
-    mark: Option<&'static str>,
-    known: Recovered,
+    /// The latest startup or shutdown marker, which a compaction must preserve.
+    marker: Option<&'static str>,
+    state: Recovered,
     clocks_written: Clocks,
     /// Origins whose cursors have moved since they were last written.
-    moved_cursors: BTreeSet<u64>,
+    dirty_cursors: BTreeSet<u64>,
     horizon_written: Option<u64>,
-    /// Lines that are not appended yet.
-    pending: String,
+    /// Lines for the next append.
+    unwritten: String,
     flush_interval: Duration,
     flush_at: Option<Instant>,
     /// Whether the file must be replaced before lines can be appended.
-    broken: bool,
+    needs_rewrite: bool,
     file_bytes: u64,
-    compact_bytes: u64,
-    /// Whether pending changes are due to be written.
-    due: bool,
-    /// Whether a sync follows the next write.
-    sync: bool,
+    compaction_threshold: u64,
+    /// Whether the next poll writes the unwritten changes.
+    is_write_due: bool,
+    /// Whether an fsync follows the next write.
+    is_sync_due: bool,
     /// Whether the last polled command replaces the file.
-    replacing: bool,
+    is_replacing: bool,
 }
 
 impl Snapshot {
     /// Parses the content of an existing file, to which later changes are appended.
     pub fn new(now: Instant, content: &[u8], after_leave: AfterLeave) -> Self {
-        let (known, needs_rewrite) = Recovered::parse(content, after_leave);
+        let (state, needs_rewrite) = Recovered::parse(content, after_leave);
         Self {
             after_leave,
-            leaving: false,
-            last_run: LastRun::of(content),
-            mark: None,
-            clocks_written: known.clocks,
-            moved_cursors: BTreeSet::new(),
-            horizon_written: known.horizon,
-            known,
-            pending: String::new(),
+            is_leaving: false,
+            last_run: LastRun::from_markers(content),
+            marker: None,
+            clocks_written: state.clocks,
+            dirty_cursors: BTreeSet::new(),
+            horizon_written: state.horizon,
+            state,
+            unwritten: String::new(),
             flush_interval: FLUSH_INTERVAL,
             flush_at: needs_rewrite.then_some(now),
-            broken: needs_rewrite,
+            needs_rewrite,
             file_bytes: content.len() as u64,
-            compact_bytes: COMPACT_BYTES_MIN,
-            due: false,
-            sync: false,
-            replacing: false,
+            compaction_threshold: COMPACT_BYTES_MIN,
+            is_write_due: false,
+            is_sync_due: false,
+            is_replacing: false,
         }
     }
 
-    /// The content of the file.
+    /// The current state: the parsed file, plus all changes since.
     pub const fn recovered(&self) -> &Recovered {
-        &self.known
+        &self.state
     }
 
     /// How the previous run ended.
@@ -109,32 +109,32 @@ impl Snapshot {
 
     /// Records that this node has started.
     pub fn start(&mut self, now: Instant) {
-        self.record(now, |snapshot| snapshot.set_mark(RUN));
+        self.modify(now, |snapshot| snapshot.write_marker(START_MARKER));
     }
 
     /// Records a clean shutdown, and flushes the file.
     pub fn end(&mut self, now: Instant) {
-        self.set_mark(END);
+        self.write_marker(SHUTDOWN_MARKER);
         self.flush(now);
     }
 
-    fn set_mark(&mut self, mark: &'static str) {
-        self.mark = Some(mark);
-        self.write_line(mark);
+    fn write_marker(&mut self, marker: &'static str) {
+        self.marker = Some(marker);
+        self.write_line(marker);
     }
 
     /// Records a member event. Nothing is recorded after a leave.
     pub fn handle_members(&mut self, now: Instant, event: &MemberEvent) {
-        self.record(now, |snapshot| snapshot.record_members(event));
+        self.modify(now, |snapshot| snapshot.record_members(event));
     }
 
     /// Removes a node that the snapshot lists, but that has not been a member during this run.
     pub fn forget(&mut self, now: Instant, name: &str) {
-        self.record(now, |snapshot| {
-            let known = &snapshot.known;
-            if known.alive.contains_key(name) || known.failed.contains_key(name) {
+        self.modify(now, |snapshot| {
+            let state = &snapshot.state;
+            if state.alive.contains_key(name) || state.failed.contains_key(name) {
                 let line = format!("not-alive: {name}");
-                snapshot.known.apply(&line, snapshot.after_leave);
+                snapshot.state.apply_line(&line, snapshot.after_leave);
                 snapshot.write_line(&line);
             }
         });
@@ -142,10 +142,10 @@ impl Snapshot {
 
     /// Records the last Lamport times.
     pub fn handle_clocks(&mut self, now: Instant, mut clocks: Clocks) {
-        self.record_progress(now, |snapshot| {
-            let known = snapshot.known.clocks.by_key().into_iter();
-            for ((_, known), (_, last)) in known.zip(clocks.by_key()) {
-                *known = (*known).max(*last);
+        self.modify_progress(now, |snapshot| {
+            let saved = snapshot.state.clocks.fields_by_key().into_iter();
+            for ((_, saved), (_, latest)) in saved.zip(clocks.fields_by_key()) {
+                *saved = (*saved).max(*latest);
             }
         });
     }
@@ -156,81 +156,81 @@ impl Snapshot {
         if cursor.sender.contains(['\n', '\0']) {
             cursor.sender = NodeName::default();
         }
-        self.record_progress(now, |snapshot| {
-            snapshot.known.cursors.insert(origin, cursor);
-            snapshot.moved_cursors.insert(origin);
+        self.modify_progress(now, |snapshot| {
+            snapshot.state.cursors.insert(origin, cursor);
+            snapshot.dirty_cursors.insert(origin);
         });
     }
 
-    /// Leaves an origin's cursor out of the next compaction.
+    /// Removes an origin's cursor. The old line stays in the file until the next compaction.
     pub fn forget_cursor(&mut self, origin: u64) {
-        self.known.cursors.remove(&origin);
-        self.moved_cursors.remove(&origin);
+        self.state.cursors.remove(&origin);
+        self.dirty_cursors.remove(&origin);
     }
 
     /// Records the horizon, in milliseconds since the Unix epoch.
     pub fn handle_horizon(&mut self, now: Instant, horizon: u64) {
-        self.record_progress(now, |snapshot| snapshot.known.horizon = Some(horizon));
+        self.modify_progress(now, |snapshot| snapshot.state.horizon = Some(horizon));
     }
 
     /// Whether the next run will use what is recorded now. A leave voids the file, unless the node is to rejoin.
     pub fn is_resumable(&self) -> bool {
-        !self.leaving || self.after_leave == AfterLeave::Rejoin
+        !self.is_leaving || self.after_leave == AfterLeave::Rejoin
     }
 
-    /// Saves events for the next run. The next write replaces the file, so that a crash cannot leave a partial list.
+    /// Saves events for the next run. Only a compaction writes them, so this forces a rewrite of the file.
     pub fn save_unhandled(&mut self, now: Instant, events: Vec<UnhandledEvent>) {
-        self.record_progress(now, |snapshot| {
-            snapshot.broken |= !events.is_empty();
-            snapshot.known.unhandled.extend(events);
+        self.modify_progress(now, |snapshot| {
+            snapshot.needs_rewrite |= !events.is_empty();
+            snapshot.state.unhandled.extend(events);
         });
     }
 
     /// Returns the events that the previous run has saved, and removes them from the file immediately.
     pub fn take_unhandled(&mut self, now: Instant) -> Vec<UnhandledEvent> {
-        if !self.known.unhandled.is_empty() {
-            self.broken = true;
+        if !self.state.unhandled.is_empty() {
+            self.needs_rewrite = true;
             self.flush_at = Some(now);
         }
-        std::mem::take(&mut self.known.unhandled)
+        std::mem::take(&mut self.state.unhandled)
     }
 
     /// Applies a change and schedules a write, unless this node is leaving.
-    fn record(&mut self, now: Instant, change: impl FnOnce(&mut Self)) {
-        if !self.leaving {
-            self.record_progress(now, change);
+    fn modify(&mut self, now: Instant, change: impl FnOnce(&mut Self)) {
+        if !self.is_leaving {
+            self.modify_progress(now, change);
         }
     }
 
-    /// Like [`record`](Self::record), but a node that will rejoin also records the events that it delivers while it leaves.
-    fn record_progress(&mut self, now: Instant, change: impl FnOnce(&mut Self)) {
+    /// Like [`modify`](Self::modify), but a node that will rejoin also records the events that it delivers while it leaves.
+    fn modify_progress(&mut self, now: Instant, change: impl FnOnce(&mut Self)) {
         if self.is_resumable() {
             change(self);
-            if !self.due && self.flush_at.is_none() && self.has_news() {
+            if !self.is_write_due && self.flush_at.is_none() && self.has_unwritten_changes() {
                 self.flush_at = Some(now + self.flush_interval);
             }
         }
     }
 
-    fn has_news(&self) -> bool {
-        !self.pending.is_empty()
-            || self.known.clocks != self.clocks_written
-            || !self.moved_cursors.is_empty()
-            || self.known.horizon != self.horizon_written
-            || self.broken
+    fn has_unwritten_changes(&self) -> bool {
+        !self.unwritten.is_empty()
+            || self.state.clocks != self.clocks_written
+            || !self.dirty_cursors.is_empty()
+            || self.state.horizon != self.horizon_written
+            || self.needs_rewrite
     }
 
-    /// Records that this node leaves. The next start ignores everything before, unless the node is to rejoin.
+    /// Records that this node is leaving. The next run ignores all earlier lines, unless the node is configured to rejoin.
     pub fn handle_leave(&mut self, now: Instant) {
-        if self.leaving {
+        if self.is_leaving {
             return;
         }
-        self.leaving = true;
+        self.is_leaving = true;
         if self.after_leave == AfterLeave::StayAway {
-            self.known.alive.clear();
-            self.known.failed.clear();
+            self.state.alive.clear();
+            self.state.failed.clear();
         }
-        self.write_clocks();
+        self.write_progress();
         self.write_line("leave");
         self.flush(now);
     }
@@ -239,13 +239,13 @@ impl Snapshot {
     pub fn flush(&mut self, now: Instant) {
         self.flush_at = Some(now);
         self.handle_timeout(now);
-        self.sync = true;
+        self.is_sync_due = true;
     }
 
     /// Makes the pending changes due once the flush interval has passed.
     pub fn handle_timeout(&mut self, now: Instant) {
         if self.flush_at.take_if(|at| *at <= now).is_some() {
-            self.due = self.has_news();
+            self.is_write_due = self.has_unwritten_changes();
         }
     }
 
@@ -257,41 +257,41 @@ impl Snapshot {
     /// Returns the next file operation. Poll this after each `handle_…` method and after [`flush`](Self::flush).
     pub fn poll_command(&mut self) -> Option<SnapshotCommand> {
         let mut command = None;
-        if std::mem::take(&mut self.due) {
-            self.write_clocks();
-            let grown = self.file_bytes + self.pending.len() as u64;
-            if self.broken || grown > self.compact_bytes {
+        if std::mem::take(&mut self.is_write_due) {
+            self.write_progress();
+            let appended_size = self.file_bytes + self.unwritten.len() as u64;
+            if self.needs_rewrite || appended_size > self.compaction_threshold {
                 command = Some(SnapshotCommand::Replace(self.compact()));
-            } else if !self.pending.is_empty() {
-                self.file_bytes = grown;
+            } else if !self.unwritten.is_empty() {
+                self.file_bytes = appended_size;
                 command = Some(SnapshotCommand::Append(self.take_lines()));
             }
         }
-        let command =
-            command.or_else(|| std::mem::take(&mut self.sync).then_some(SnapshotCommand::Sync))?;
-        self.replacing = matches!(command, SnapshotCommand::Replace(_));
+        let command = command
+            .or_else(|| std::mem::take(&mut self.is_sync_due).then_some(SnapshotCommand::Sync))?;
+        self.is_replacing = matches!(command, SnapshotCommand::Replace(_));
         Some(command)
     }
 
-    /// Whether [`poll_command`](Self::poll_command) would return a change.
+    /// Whether [`poll_command`](Self::poll_command) would return a command.
     pub const fn has_command(&self) -> bool {
-        self.due || self.sync
+        self.is_write_due || self.is_sync_due
     }
 
     /// Handles a failure of the last polled command. Nothing is lost, because the whole file is rewritten. The rewrite is
     /// immediate, unless the failed command was itself a rewrite and no [`flush`](Self::flush) is pending.
     pub fn handle_write_error(&mut self, now: Instant) {
-        self.due = std::mem::take(&mut self.sync) || !self.replacing;
-        self.flush_at = (!self.due).then_some(now + RETRY_INTERVAL);
-        self.pending = String::new();
-        self.broken = true;
+        self.is_write_due = std::mem::take(&mut self.is_sync_due) || !self.is_replacing;
+        self.flush_at = (!self.is_write_due).then_some(now + RETRY_INTERVAL);
+        self.unwritten = String::new();
+        self.needs_rewrite = true;
     }
 
     fn record_members(&mut self, event: &MemberEvent) {
         for member in &event.members {
             let name = &member.name;
             let addr = member.socket_addr();
-            let alive = self.known.alive.get(name);
+            let alive = self.state.alive.get(name);
             let lines = match event.kind {
                 // A line break in a name could forge lines.
                 _ if name.contains(['\n', '\0']) => continue,
@@ -300,14 +300,14 @@ impl Snapshot {
                     format!("not-alive: {name}\n#failed: {name} {addr}")
                 }
                 MemberEventKind::Leave | MemberEventKind::Reap
-                    if alive.is_some() || self.known.failed.contains_key(name) =>
+                    if alive.is_some() || self.state.failed.contains_key(name) =>
                 {
                     format!("not-alive: {name}")
                 }
                 _ => continue,
             };
             for line in lines.split('\n') {
-                self.known.apply(line, self.after_leave);
+                self.state.apply_line(line, self.after_leave);
             }
             self.write_line(&lines);
         }
@@ -315,32 +315,32 @@ impl Snapshot {
 
     /// Adds a line to be appended, unless the file is to be replaced anyway.
     fn write_line(&mut self, line: &str) {
-        if self.broken {
+        if self.needs_rewrite {
             return;
         }
         // Writing to a `String` cannot fail, here and below.
-        let _ = writeln!(self.pending, "{line}");
-        if self.pending.len() as u64 > self.compact_bytes {
-            self.pending = String::new();
-            self.broken = true;
+        let _ = writeln!(self.unwritten, "{line}");
+        if self.unwritten.len() as u64 > self.compaction_threshold {
+            self.unwritten = String::new();
+            self.needs_rewrite = true;
         }
     }
 
     /// Writes the horizon and the cursors that have changed. They precede the clocks, so that a torn write never leaves an event
-    /// clock that is ahead of them.
+    /// clock that is ahead of the cursors.
     fn write_cursors(&mut self) {
-        let known = &self.known;
-        if let Some(horizon) = known
+        let state = &self.state;
+        if let Some(horizon) = state
             .horizon
-            .filter(|_| known.horizon != self.horizon_written)
+            .filter(|_| state.horizon != self.horizon_written)
         {
-            let _ = writeln!(self.pending, "#horizon: {horizon}");
+            let _ = writeln!(self.unwritten, "#horizon: {horizon}");
         }
-        self.horizon_written = known.horizon;
-        let moved = std::mem::take(&mut self.moved_cursors);
-        for (origin, cursor) in moved
+        self.horizon_written = state.horizon;
+        let dirty = std::mem::take(&mut self.dirty_cursors);
+        for (origin, cursor) in dirty
             .iter()
-            .filter_map(|origin| known.cursors.get_key_value(origin))
+            .filter_map(|origin| state.cursors.get_key_value(origin))
         {
             let SavedCursor {
                 seq,
@@ -348,63 +348,68 @@ impl Snapshot {
                 sender,
             } = cursor;
             let _ = writeln!(
-                self.pending,
+                self.unwritten,
                 "#cursor: {origin:016x} {seq} {unix_seconds} {sender}"
             );
         }
-        if known.has_delivery_state() && known.cursor_clock < known.clocks.event {
-            let _ = writeln!(self.pending, "#cursor-clock: {}", known.clocks.event);
-            self.known.cursor_clock = known.clocks.event;
+        if state.has_delivery_state() && state.cursor_clock < state.clocks.event {
+            let _ = writeln!(self.unwritten, "#cursor-clock: {}", state.clocks.event);
+            self.state.cursor_clock = state.clocks.event;
         }
     }
 
     /// Writes the cursors and the clocks that have advanced since they were last written.
-    fn write_clocks(&mut self) {
+    fn write_progress(&mut self) {
         self.write_cursors();
-        let mut now = self.known.clocks;
-        let mut before = self.clocks_written;
-        before.event_passed = before.event_passed.max(now.event);
-        before.query_passed = before.query_passed.max(now.query);
-        for ((key, time), (_, written)) in now.by_key().into_iter().zip(before.by_key()) {
+        let mut current = self.state.clocks;
+        let mut written_clocks = self.clocks_written;
+        // The parser derives the witnessed times from the last messages, so they need a line only if they are higher.
+        written_clocks.event_witnessed = written_clocks.event_witnessed.max(current.event);
+        written_clocks.query_witnessed = written_clocks.query_witnessed.max(current.query);
+        for ((key, time), (_, written)) in current
+            .fields_by_key()
+            .into_iter()
+            .zip(written_clocks.fields_by_key())
+        {
             if time > written {
-                let _ = writeln!(self.pending, "{key}: {time}");
+                let _ = writeln!(self.unwritten, "{key}: {time}");
             }
         }
-        self.clocks_written = self.known.clocks;
+        self.clocks_written = self.state.clocks;
     }
 
     fn take_lines(&mut self) -> Vec<u8> {
-        lossless::to_bytes(&std::mem::take(&mut self.pending)).into_owned()
+        lossless::to_bytes(&std::mem::take(&mut self.unwritten)).into_owned()
     }
 
     /// Returns the compacted content of the file.
     fn compact(&mut self) -> Vec<u8> {
-        self.pending.clear();
-        for (what, nodes) in [
-            ("alive", &self.known.alive),
-            ("#failed", &self.known.failed),
+        self.unwritten.clear();
+        for (key, nodes) in [
+            ("alive", &self.state.alive),
+            ("#failed", &self.state.failed),
         ] {
             for (name, addr) in nodes {
-                let _ = writeln!(self.pending, "{what}: {name} {addr}");
+                let _ = writeln!(self.unwritten, "{key}: {name} {addr}");
             }
         }
         self.clocks_written = Clocks::default();
-        self.moved_cursors = self.known.cursors.keys().copied().collect();
-        (self.horizon_written, self.known.cursor_clock) = (None, 0);
-        self.write_clocks();
-        for event in &self.known.unhandled {
-            event.write(&mut self.pending);
+        self.dirty_cursors = self.state.cursors.keys().copied().collect();
+        (self.horizon_written, self.state.cursor_clock) = (None, 0);
+        self.write_progress();
+        for event in &self.state.unhandled {
+            event.write(&mut self.unwritten);
         }
-        if self.leaving {
-            self.pending.push_str("leave\n");
+        if self.is_leaving {
+            self.unwritten.push_str("leave\n");
         }
-        if let Some(mark) = self.mark {
-            let _ = writeln!(self.pending, "{mark}");
+        if let Some(marker) = self.marker {
+            let _ = writeln!(self.unwritten, "{marker}");
         }
-        self.broken = false;
+        self.needs_rewrite = false;
         let lines = self.take_lines();
         self.file_bytes = lines.len() as u64;
-        self.compact_bytes = COMPACT_BYTES_MIN.max(2 * self.file_bytes);
+        self.compaction_threshold = COMPACT_BYTES_MIN.max(2 * self.file_bytes);
         lines
     }
 }

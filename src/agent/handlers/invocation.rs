@@ -51,8 +51,8 @@ impl EventScript {
     }
 }
 
-/// The kind of an event.
-pub(super) const fn kind(event: &Event) -> &'static str {
+/// The value of `SERF_EVENT` for an event.
+pub(super) const fn event_type(event: &Event) -> &'static str {
     match event {
         Event::Member(event) => event.kind.as_str(),
         Event::User(_) => "user",
@@ -61,25 +61,25 @@ pub(super) const fn kind(event: &Event) -> &'static str {
 }
 
 /// Builds the environment and standard input for a handler of `event`. `local` is the current state of the local node.
-pub(in crate::agent) fn child(event: &Event, local: &Member) -> ChildSpec {
+pub(in crate::agent) fn child_spec(event: &Event, local: &Member) -> ChildSpec {
     let input = match event {
-        Event::Member(event) => members(event),
-        Event::User(event) => line(&event.payload),
-        Event::Query(event) => line(&event.payload),
+        Event::Member(event) => format_members(event),
+        Event::User(event) => with_trailing_newline(&event.payload),
+        Event::Query(event) => with_trailing_newline(&event.payload),
     };
     let mut environment = Vec::new();
     // An environment variable cannot contain NUL, but a name or tag from another node can. Strip NULs so that the command still
     // runs.
     let mut set =
         |key: &str, value: &str| environment.push((key.to_owned(), value.replace('\0', "")));
-    set("SERF_EVENT", kind(event));
+    set("SERF_EVENT", event_type(event));
     set("SERF_SELF_NAME", &local.name);
     set("SERF_SELF_ROLE", local.tags.get("role").unwrap_or_default());
     // Serf does not set these two variables.
     set("SERF_SELF_IP", &local.addr.to_string());
     set("SERF_SELF_PORT", &local.port.to_string());
     for (key, value) in local.tags.iter() {
-        set(&variable(key), value);
+        set(&tag_variable_name(key), value);
     }
     match event {
         Event::Member(_) => {}
@@ -99,18 +99,18 @@ pub(in crate::agent) fn child(event: &Event, local: &Member) -> ChildSpec {
     }
 }
 
-/// The name of the environment variable for a tag.
-fn variable(tag: &str) -> String {
-    let upper = tag.to_uppercase();
-    let allowed = |char: char| char.is_ascii_uppercase() || char.is_ascii_digit() || char == '_';
-    let clean = upper
+/// The name of the environment variable for a tag: `SERF_TAG_` plus the tag name in uppercase, with `_` for any other character.
+fn tag_variable_name(tag: &str) -> String {
+    let uppercase = tag.to_uppercase();
+    let is_allowed = |char: char| char.is_ascii_uppercase() || char.is_ascii_digit() || char == '_';
+    let sanitized = uppercase
         .chars()
-        .map(|char| if allowed(char) { char } else { '_' });
-    "SERF_TAG_".chars().chain(clean).collect()
+        .map(|char| if is_allowed(char) { char } else { '_' });
+    "SERF_TAG_".chars().chain(sanitized).collect()
 }
 
 /// Terminates a non-empty payload with a newline.
-fn line(payload: &[u8]) -> Vec<u8> {
+fn with_trailing_newline(payload: &[u8]) -> Vec<u8> {
     let mut line = payload.to_vec();
     if !line.is_empty() && !line.ends_with(b"\n") {
         line.push(b'\n');
@@ -119,25 +119,25 @@ fn line(payload: &[u8]) -> Vec<u8> {
 }
 
 /// A member's tags, as `KEY=VALUE,KEY=VALUE`.
-pub(crate) fn tags(member: &Member) -> String {
+pub(crate) fn format_tags(member: &Member) -> String {
     let tags = member.tags.iter();
     let tags: Vec<String> = tags.map(|(key, value)| format!("{key}={value}")).collect();
     tags.join(",")
 }
 
 /// Formats one tab-separated line per member: name, address, role and tags.
-fn members(event: &MemberEvent) -> Vec<u8> {
-    let clean = |text: &str| text.replace('\t', "\\t").replace('\n', "\\n");
+fn format_members(event: &MemberEvent) -> Vec<u8> {
+    let escape = |text: &str| text.replace('\t', "\\t").replace('\n', "\\n");
     let mut lines = String::new();
     for member in &event.members {
         // Writing to a `String` cannot fail.
         let _ = writeln!(
             lines,
             "{}\t{}\t{}\t{}",
-            clean(&member.name),
+            escape(&member.name),
             member.addr,
-            clean(member.tags.get("role").unwrap_or_default()),
-            clean(&tags(member))
+            escape(member.tags.get("role").unwrap_or_default()),
+            escape(&format_tags(member))
         );
     }
     lossless::to_bytes(&lines).into_owned()
@@ -161,7 +161,7 @@ mod tests {
             payload: b"v1".to_vec(),
             coalesce: false,
         });
-        let invocation = child(&event, &local());
+        let invocation = child_spec(&event, &local());
         let environment: Vec<(&str, &str)> = invocation
             .environment
             .iter()
@@ -187,20 +187,20 @@ mod tests {
     #[test]
     fn member_lines_escape_tabs_and_newlines() {
         let tags = [("x", "1\n2"), ("role", "db")];
-        let odd = Member::alive("a\tb\n", [10, 0, 0, 2].into(), 7946)
+        let with_separators = Member::alive("a\tb\n", [10, 0, 0, 2].into(), 7946)
             .with_tags(tags.into_iter().collect());
         let event = Event::Member(MemberEvent {
             kind: MemberEventKind::Join,
-            members: vec![local(), odd],
+            members: vec![local(), with_separators],
         });
-        let invocation = child(&event, &local());
+        let invocation = child_spec(&event, &local());
         let expected = "me\t10.0.0.1\tweb\tdata-centre.1=é\0x,role=web\n\
                         a\\tb\\n\t10.0.0.2\tdb\trole=db,x=1\\n2\n";
         assert_eq!(String::from_utf8(invocation.input).unwrap(), expected);
     }
 
     #[test]
-    fn the_first_equals_sign_ends_the_filter() {
+    fn filter_ends_at_the_first_equals_sign() {
         for (text, filters, script) in [
             ("a.sh", "*", "a.sh"),
             ("=a.sh", "*", "a.sh"),
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_with_an_equals_sign_needs_a_filter() {
+    fn command_with_an_equals_sign_requires_a_filter() {
         let error = "a.sh --x=y".parse::<EventScript>().unwrap_err().to_string();
         assert!(error.starts_with("\"a.sh --x=y\": invalid event filter 'a.sh --x'"));
     }

@@ -12,20 +12,20 @@ use crate::reactor::ChildError;
 /// their number.
 #[derive(Debug, Default)]
 pub(super) struct PendingOutcomes {
-    queries: HashMap<QueryId, Pending>,
+    queries: HashMap<QueryId, PendingOutcome>,
 }
 
 #[derive(Debug)]
-struct Pending {
-    unfinished: usize,
+struct PendingOutcome {
+    unfinished_count: usize,
     outcome: Option<QueryOutcome>,
 }
 
 impl PendingOutcomes {
-    /// Registers a query that `handlers` handlers will process. There must be at least one.
-    pub(super) fn expect(&mut self, query: QueryId, handlers: usize) {
-        let pending = Pending {
-            unfinished: handlers,
+    /// Registers a query that `handler_count` handlers will process. There must be at least one.
+    pub(super) fn register(&mut self, query: QueryId, handler_count: usize) {
+        let pending = PendingOutcome {
+            unfinished_count: handler_count,
             outcome: None,
         };
         self.queries.insert(query, pending);
@@ -38,8 +38,8 @@ impl PendingOutcomes {
         if earlier.is_none_or(|earlier| priority(&outcome) > priority(earlier)) {
             pending.outcome = Some(outcome);
         }
-        pending.unfinished -= 1;
-        if pending.unfinished > 0 {
+        pending.unfinished_count -= 1;
+        if pending.unfinished_count > 0 {
             return None;
         }
         self.queries.remove(&query)?.outcome
@@ -52,13 +52,17 @@ impl PendingOutcomes {
     }
 }
 
+/// Orders outcomes: a failure outranks a success with output, which outranks a silent success.
 fn priority(outcome: &QueryOutcome) -> (bool, bool) {
     let failed = outcome.status != OutcomeStatus::Ok;
     (failed, !failed && !outcome.output.is_empty())
 }
 
 /// The outcome of a single handler, without its output. `is_terminated` means that it exceeded `handler_timeout`.
-pub(super) fn outcome_of(result: &Result<(), ChildError>, is_terminated: bool) -> QueryOutcome {
+pub(super) fn outcome_from_exit(
+    result: &Result<(), ChildError>,
+    is_terminated: bool,
+) -> QueryOutcome {
     let Err(error) = result else {
         return QueryOutcome::ok().with_exit_code(0);
     };

@@ -12,7 +12,7 @@ use crate::serf::UnhandledEvent;
 
 /// An event with handlers that have not started.
 #[derive(Debug)]
-struct Pending {
+struct QueuedEvent {
     /// Position in the order of arrival, across all queues.
     sequence: u64,
     event: Arc<Event>,
@@ -22,7 +22,7 @@ struct Pending {
     started: Vec<u32>,
 }
 
-impl Pending {
+impl QueuedEvent {
     /// The commands that match the event and have not started.
     fn commands(&mut self, scripts: &[EventScript]) -> &VecDeque<Arc<str>> {
         self.commands.get_or_insert_with(|| {
@@ -51,15 +51,15 @@ pub(super) struct Candidate {
 /// Events in order of arrival.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
-    pending: VecDeque<Pending>,
+    entries: VecDeque<QueuedEvent>,
     bytes: usize,
     /// Number of events at the front that wait only for busy handlers.
-    skipped: usize,
+    skipped_count: usize,
 }
 
 impl Queue {
     pub(super) fn len(&self) -> usize {
-        self.pending.len()
+        self.entries.len()
     }
 
     /// Approximate memory held by the events, in bytes.
@@ -68,8 +68,8 @@ impl Queue {
     }
 
     /// The sequence number of the oldest event.
-    pub(super) fn oldest(&self) -> Option<u64> {
-        self.pending.front().map(|pending| pending.sequence)
+    pub(super) fn oldest_sequence(&self) -> Option<u64> {
+        self.entries.front().map(|queued| queued.sequence)
     }
 
     /// Appends an event. Without `commands`, its handlers are looked up when it is first considered, except for those in `started`.
@@ -81,7 +81,7 @@ impl Queue {
         started: Vec<u32>,
     ) {
         self.bytes += event_bytes(&event);
-        self.pending.push_back(Pending {
+        self.entries.push_back(QueuedEvent {
             sequence,
             event: Arc::new(event),
             commands,
@@ -92,31 +92,31 @@ impl Queue {
     /// Removes and returns all user events, oldest first.
     pub(super) fn take_user_events(&mut self) -> Vec<UnhandledEvent> {
         let mut taken = Vec::new();
-        self.pending.retain_mut(|pending| {
-            let Event::User(event) = &*pending.event else {
+        self.entries.retain_mut(|queued| {
+            let Event::User(event) = &*queued.event else {
                 return true;
             };
-            self.bytes -= event_bytes(&pending.event);
+            self.bytes -= event_bytes(&queued.event);
             taken.push(UnhandledEvent {
                 event: event.clone(),
-                started_handlers: std::mem::take(&mut pending.started),
+                started_handlers: std::mem::take(&mut queued.started),
             });
             false
         });
-        self.rewind();
+        self.reset_scan();
         taken
     }
 
     pub(super) fn drop_oldest(&mut self) -> Option<Arc<Event>> {
-        let event = Arc::clone(&self.pending.front()?.event);
+        let event = Arc::clone(&self.entries.front()?.event);
         self.remove(0);
-        self.skipped = self.skipped.saturating_sub(1);
+        self.skipped_count = self.skipped_count.saturating_sub(1);
         Some(event)
     }
 
     /// Reconsiders the skipped events, because a handler is no longer busy.
-    pub(super) const fn rewind(&mut self) {
-        self.skipped = 0;
+    pub(super) const fn reset_scan(&mut self) {
+        self.skipped_count = 0;
     }
 
     /// Finds the first command for which `is_busy` is false.
@@ -125,9 +125,9 @@ impl Queue {
         scripts: &[EventScript],
         is_busy: impl Fn(&str, &Event) -> bool,
     ) -> Option<Candidate> {
-        while let Some(pending) = self.pending.get_mut(self.skipped) {
-            let (sequence, event) = (pending.sequence, Arc::clone(&pending.event));
-            let commands = pending.commands(scripts);
+        while let Some(queued) = self.entries.get_mut(self.skipped_count) {
+            let (sequence, event) = (queued.sequence, Arc::clone(&queued.event));
+            let commands = queued.commands(scripts);
             if let Some(index) = commands
                 .iter()
                 .position(|command| !is_busy(command, &event))
@@ -140,31 +140,31 @@ impl Queue {
                 });
             }
             if commands.is_empty() {
-                self.remove(self.skipped);
+                self.remove(self.skipped_count);
             } else {
-                self.skipped += 1;
+                self.skipped_count += 1;
             }
         }
         None
     }
 
     /// Removes the command that [`peek`](Self::peek) has just returned.
-    pub(super) fn take(&mut self, candidate: &Candidate) {
-        if let Some(pending) = self.pending.get_mut(self.skipped)
-            && let Some(commands) = &mut pending.commands
+    pub(super) fn mark_started(&mut self, candidate: &Candidate) {
+        if let Some(queued) = self.entries.get_mut(self.skipped_count)
+            && let Some(commands) = &mut queued.commands
         {
             commands.remove(candidate.index);
             if commands.is_empty() {
-                self.remove(self.skipped);
+                self.remove(self.skipped_count);
             } else {
-                pending.started.push(command_id(&candidate.command));
+                queued.started.push(command_id(&candidate.command));
             }
         }
     }
 
     fn remove(&mut self, index: usize) {
-        if let Some(pending) = self.pending.remove(index) {
-            self.bytes -= event_bytes(&pending.event);
+        if let Some(queued) = self.entries.remove(index) {
+            self.bytes -= event_bytes(&queued.event);
         }
     }
 }
@@ -193,5 +193,5 @@ pub(super) fn event_bytes(event: &Event) -> usize {
         Event::User(event) => event.name.len() + event.payload.len(),
         Event::Query(event) => event.name.len() + event.payload.len(),
     };
-    size_of::<Pending>() + size_of::<Event>() + content
+    size_of::<QueuedEvent>() + size_of::<Event>() + content
 }

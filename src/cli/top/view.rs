@@ -10,7 +10,7 @@ use ratatui::widgets::{Block, Borders, Clear, Paragraph, Wrap};
 
 use super::state::{ClusterView, LogLine, Row, State, slowest};
 use crate::agent::config::format_duration;
-use crate::agent::handlers::tags;
+use crate::agent::handlers::format_tags;
 use crate::cli::members::Failure;
 use crate::cli::printable;
 use crate::model::MemberStatus;
@@ -218,7 +218,7 @@ fn draw_members(frame: &mut Frame<'_>, state: &State, area: Rect) {
     };
     let status =
         |row: &Row| Span::styled(row.member.status.as_str(), status_style(row.member.status));
-    let tags = |row: &Row| visible(&tags(&row.member)).into();
+    let tags = |row: &Row| visible(&format_tags(&row.member)).into();
     let rtt = |row: &Row| match row.rtt {
         _ if own == Some(&*row.member.name) => format!("{:>9}", "local").into(),
         Some(rtt) => format!("{:>9}", milliseconds(rtt)).into(),

@@ -1,16 +1,17 @@
-//! The content of a sync: what a node asks for, what it offers, and what it concludes from an offer.
+//! Builds sync requests and responses, and applies responses to the inbox.
 //!
-//! This is Scuttlebutt reconciliation (van Renesse et al., 2008): the request lists all cursors, and the response has the events
-//! beyond them. For an origin without a cursor, the response starts shortly before the requester's horizon, and the requester decides
-//! what is stale. A delay in transit can therefore make an event look newer, but can never hide an event.
+//! This is Scuttlebutt reconciliation (van Renesse et al., 2008): the request lists all cursors, and the response contains the
+//! events beyond them. For an origin without a cursor, the response starts shortly before the requester's horizon, and the
+//! requester decides which events are stale. A delay in transit can therefore make an event look newer, but can never hide an
+//! event.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
-use super::gap::{Evicted, WITNESSES};
-use super::horizon::{age_of, millis, time_from_age};
+use super::gap::{Eviction, NACK_QUORUM};
+use super::horizon::{age_of, now_millis, time_from_age};
 use super::inbox::Inbox;
 use super::log::{Entry, Millis, OriginId};
 use super::wire::{EVENTS_MAX, EventId, Offer, Request, Response};
@@ -18,11 +19,12 @@ use crate::serf::context::Context;
 use crate::serf::history::History;
 use crate::serf::message::UserEventMessage;
 
-/// Most bytes of events in a response. The last event may exceed the limit.
+/// Maximum size of the events in a response, in bytes. The last event may exceed the limit.
 pub(super) const BATCH_BYTES_MAX: usize = 256 * 1024;
 
-/// Builds a request. `margin` must cover the duration of the sync.
-pub(super) fn request(
+/// Builds a request with all cursors. It also asks for events up to `margin` before the horizon, which must cover the round-trip
+/// time of the sync.
+pub(super) fn build_request(
     cx: &mut Context,
     inbox: &Inbox,
     margin: Duration,
@@ -33,10 +35,10 @@ pub(super) fn request(
         .iter()
         .filter_map(|(id, origin)| Some((id, origin.cursor()?)));
     let margin = u64::try_from(margin.as_millis()).unwrap_or(u64::MAX);
-    let max_age = age_of(millis(cx), inbox.horizon.time()).saturating_add(margin);
+    let max_age = age_of(now_millis(cx), inbox.horizon.time()).saturating_add(margin);
     Request {
         nonce: super::random_id(cx),
-        max_age: if inbox.horizon.replays() {
+        max_age: if inbox.horizon.is_replaying() {
             u64::MAX
         } else {
             max_age
@@ -46,91 +48,106 @@ pub(super) fn request(
     }
 }
 
-/// Whether the requester has passed events that this node has not.
+/// Whether any cursor in the request is ahead of this node's cursor.
 pub(super) fn is_behind(inbox: &Inbox, request: &Request) -> bool {
     let mut cursors = request.cursors.iter();
     cursors.any(|(id, seq)| inbox.log.cursor(*id) < Some(*seq))
 }
 
-/// Answers a request. `stall` is the last period during which this node did not run.
-pub(super) fn respond<'a>(
+/// Builds the response to a request: one offer for each origin at which this node is ahead, and a k-way merge of their events in
+/// Lamport order. `stall` is the last period during which this node did not run.
+pub(super) fn build_response<'a>(
     cx: &Context,
     inbox: &'a Inbox,
     history: &History,
     request: &Request,
     stall: Option<&RangeInclusive<Millis>>,
 ) -> Response<'a> {
-    let now = millis(cx);
-    let oldest = time_from_age(now, request.max_age);
-    // Events that waited in the socket buffer were sent at unknown times during the stall.
-    let knows_times = stall.is_none_or(|stall| !stall.contains(&oldest));
+    let now = now_millis(cx);
+    let cutoff = time_from_age(now, request.max_age);
+    // Events that waited in the socket buffer were sent at unknown times during the stall. If the requester's horizon falls
+    // within the stall, this node cannot tell which of them are stale.
+    let has_reliable_times = stall.is_none_or(|stall| !stall.contains(&cutoff));
     let mut response = Response {
         nonce: request.nonce,
         floors: history.floors(cx.now),
         ..Response::default()
     };
-    let mut next = BinaryHeap::new();
+    let mut merge_heap = BinaryHeap::new();
     for (id, origin) in inbox.log.iter() {
-        let theirs = request.cursor(id);
-        let Some(last) = origin.cursor().filter(|last| Some(*last) > theirs) else {
+        let peer_cursor = request.cursor(id);
+        let Some(last) = origin.cursor().filter(|last| Some(*last) > peer_cursor) else {
             continue;
         };
         let first_retained = origin.first_retained();
-        let first = match theirs {
+        let first = match peer_cursor {
             Some(cursor) => first_retained.max(cursor + 1),
-            None if knows_times || inbox.own == Some(id) => origin.first_since(oldest),
+            None if has_reliable_times || inbox.local_origin == Some(id) => {
+                origin.first_seq_since(cutoff)
+            }
             None => continue,
         };
-        let (base, base_time) = (first - 1, origin.time_of(first - 1));
+        let (base, base_time) = (first - 1, origin.sent_at_of(first - 1));
         response.offers.push(Offer {
             origin: id,
             last,
             first_retained,
             base,
             base_age: age_of(now, base_time),
-            name: if theirs.is_none() { &*origin.name } else { "" }.into(),
+            name: if peer_cursor.is_none() {
+                &*origin.name
+            } else {
+                ""
+            }
+            .into(),
         });
-        // Events behind a hole cannot be delivered yet, so they must not displace those of other origins.
-        let follows_hole = theirs.map_or(base > 0 && base_time >= oldest, |cursor| base > cursor);
+        // The requester cannot deliver events after a gap yet, so they sort last and do not displace the events of other
+        // origins.
+        let is_after_gap =
+            peer_cursor.map_or(base > 0 && base_time >= cutoff, |cursor| base > cursor);
         if let Some(entry) = origin.retained(first) {
-            next.push(Reverse((follows_hole, entry.ltime, id, first)));
+            merge_heap.push(Reverse((is_after_gap, entry.ltime, id, first)));
         }
     }
     let bytes_max = BATCH_BYTES_MAX.min(cx.gossip.memory().unsent_stream_bytes());
-    let mut room = request.bytes_max.min(bytes_max as u64);
-    while room > 0
+    let mut remaining_bytes = request.bytes_max.min(bytes_max as u64);
+    while remaining_bytes > 0
         && response.events.len() < EVENTS_MAX
-        && let Some(Reverse((follows_hole, _, id, seq))) = next.pop()
+        && let Some(Reverse((is_after_gap, _, id, seq))) = merge_heap.pop()
         && let Some(origin) = inbox.log.get(id)
         && let Some(entry) = origin.retained(seq)
     {
         response
             .events
-            .push((age_of(now, entry.time), &entry.message));
-        room = room.saturating_sub(entry.message.len() as u64);
+            .push((age_of(now, entry.sent_at), &entry.message));
+        remaining_bytes = remaining_bytes.saturating_sub(entry.message.len() as u64);
         if let Some(entry) = origin.retained(seq + 1) {
-            next.push(Reverse((follows_hole, entry.ltime, id, seq + 1)));
+            merge_heap.push(Reverse((is_after_gap, entry.ltime, id, seq + 1)));
         }
     }
-    response.is_truncated = next.iter().any(|Reverse((follows_hole, ..))| !follows_hole);
+    response.is_truncated = merge_heap
+        .iter()
+        .any(|Reverse((is_after_gap, ..))| !is_after_gap);
     response
 }
 
-/// Applies the response of `peer` to a request that was sent at `asked_at`. Returns whether it has brought deliverable events.
-pub(super) fn apply(
+/// Applies the response from `peer` to a request that was sent at `requested_at`. Returns whether it contained deliverable
+/// events.
+pub(super) fn apply_response(
     cx: &mut Context,
     inbox: &mut Inbox,
     history: &mut History,
-    (peer, asked_at): (&str, Instant),
+    (peer, requested_at): (&str, Instant),
     response: &Response<'_>,
 ) -> bool {
-    let now = millis(cx);
+    let now = now_millis(cx);
     let mut evicted = BTreeMap::new();
-    // The origins whose events continue at the cursor, and those for which the response was too slow to tell.
-    let (mut continued, mut undecided) = (BTreeSet::new(), BTreeSet::new());
+    // An offer is contiguous if it starts at this node's cursor. It is inconclusive if the response took longer than the margin,
+    // so that the event before the offer no longer looks stale; the next sync then uses a larger margin.
+    let (mut contiguous, mut inconclusive) = (BTreeSet::new(), BTreeSet::new());
     for offer in &response.offers {
-        let (id, time) = (offer.origin, time_from_age(now, offer.base_age));
-        if !inbox.note_head(
+        let (id, sent_at) = (offer.origin, time_from_age(now, offer.base_age));
+        if !inbox.record_head(
             cx,
             EventId {
                 origin: id,
@@ -139,19 +156,19 @@ pub(super) fn apply(
         ) {
             continue;
         }
-        let is_stale = time < inbox.horizon.time() && !inbox.horizon.replays();
+        let is_stale = sent_at < inbox.horizon.time() && !inbox.horizon.is_replaying();
         if offer.base == 0 || is_stale {
-            inbox.open(id, offer.base, time, &offer.name);
+            inbox.open_cursor(id, offer.base, sent_at, &offer.name);
         } else if inbox.log.entry(id).name.is_empty() {
             inbox.log.entry(id).name = (*offer.name).into();
         }
         if inbox.log.cursor(id) >= Some(offer.base) {
-            continued.insert(id);
+            contiguous.insert(id);
         } else if offer.first_retained > offer.base {
-            let through = offer.base;
-            evicted.insert(id, Evicted { through, time });
+            let last_seq = offer.base;
+            evicted.insert(id, Eviction { last_seq, sent_at });
         } else {
-            undecided.insert(id);
+            inconclusive.insert(id);
         }
     }
     let mut has_progress = false;
@@ -164,61 +181,62 @@ pub(super) fn apply(
             cx.invalid_messages += 1;
             continue;
         };
-        let is_continued = continued.contains(&id.origin);
+        let is_contiguous = contiguous.contains(&id.origin);
         let is_offered = inbox
             .log
             .get(id.origin)
             .is_some_and(|origin| id.seq <= origin.head);
-        if is_offered && (is_continued || evicted.contains_key(&id.origin)) {
-            let (time, message) = (time_from_age(now, *age), (*message).into());
+        if is_offered && (is_contiguous || evicted.contains_key(&id.origin)) {
+            let (sent_at, message) = (time_from_age(now, *age), (*message).into());
             let entry = Entry {
-                time,
+                sent_at,
                 ltime,
                 message,
             };
             has_progress |= inbox
                 .log
-                .insert_pending(id.origin, id.seq, entry, is_continued)
-                && is_continued;
+                .insert_pending(id.origin, id.seq, entry, is_contiguous)
+                && is_contiguous;
         }
     }
     for offer in &response.offers {
-        inbox.update(cx, offer.origin);
+        inbox.update_state(cx, offer.origin);
     }
-    let lacking = inbox.gaps.iter().filter(|(id, gap)| {
-        let is_open = continued.contains(id) || undecided.contains(id);
-        evicted.contains_key(id) || !is_open && gap.since <= asked_at
+    // Without an offer, the response is a NACK only if the gap predates the request.
+    let nacked = inbox.gaps.iter().filter(|(id, gap)| {
+        let may_have_event = contiguous.contains(id) || inconclusive.contains(id);
+        evicted.contains_key(id) || !may_have_event && gap.opened_at <= requested_at
     });
-    for id in lacking.map(|(id, _)| *id).collect::<Vec<_>>() {
-        note_lacking(cx, inbox, id, peer, evicted.get(&id).copied());
+    for id in nacked.map(|(id, _)| *id).collect::<Vec<_>>() {
+        record_nack(cx, inbox, id, peer, evicted.get(&id).copied());
     }
     has_progress
 }
 
-/// Records that `peer` lacks the next event of an origin. The gap is given up soon if enough members lack the event, among them the
-/// sender, and one of them has confirmed its eviction.
-fn note_lacking(
+/// Records that `peer` lacks the next event of an origin. The gap is abandoned early if a quorum of peers lacks the event, the
+/// quorum includes the sender if it is alive, and at least one peer has confirmed an eviction.
+fn record_nack(
     cx: &Context,
     inbox: &mut Inbox,
     id: OriginId,
     peer: &str,
-    evicted: Option<Evicted>,
+    evicted: Option<Eviction>,
 ) {
     let (Some(gap), Some(origin)) = (inbox.gaps.get_mut(&id), inbox.log.get(id)) else {
         return;
     };
-    gap.note_lacking(peer, evicted);
+    gap.record_nack(peer, evicted);
     let gossip = &cx.gossip;
-    let peers = gossip.present().saturating_sub(1 + gossip.serf_agents());
+    let peer_count = gossip.present().saturating_sub(1 + gossip.serf_agents());
     let sender = &*origin.name;
-    let can_ask_sender = *sender != *cx.config.name && gossip.living(sender).is_some();
+    let is_sender_alive = *sender != *cx.config.name && gossip.living(sender).is_some();
     if gap.evicted.is_some()
-        && gap.lacking() >= WITNESSES.min(peers)
-        && (gap.is_lacking(sender) || !can_ask_sender)
+        && gap.nack_count() >= NACK_QUORUM.min(peer_count)
+        && (gap.has_nack_from(sender) || !is_sender_alive)
     {
         // The event may still be in transit.
-        gap.give_up_at = gap
-            .give_up_at
-            .min(gap.since + gossip.timing().probe_timeout);
+        gap.abandon_at = gap
+            .abandon_at
+            .min(gap.opened_at + gossip.timing().probe_timeout);
     }
 }

@@ -1,82 +1,83 @@
-//! A gap in an origin's events: when to retry the repair, whom to ask, and when to give up.
+//! Retry state for a gap: a run of events that is missing from one origin.
 //!
-//! Retries back off exponentially. Giving up is final, so it takes either evidence that the events no longer exist, or
-//! [`WAIT_MAX`] without any progress.
+//! Repair attempts use truncated exponential backoff. A peer that responds to a sync without the next event counts as a negative
+//! acknowledgment (NACK). Abandoning a gap loses its events for good, so it takes either a quorum of NACKs with a confirmed
+//! eviction, or [`GAP_TIMEOUT`] without any progress.
 
 use std::time::{Duration, Instant};
 
 use super::log::Millis;
 use crate::model::NodeName;
 
-/// Longest time for which a missing event delays the later events of its sender.
-pub(super) const WAIT_MAX: Duration = Duration::from_secs(30);
-/// The same for a node that has never had a peer, and so has nobody to ask. Members that still list it probe it within this time.
-pub(super) const WAIT_WITHOUT_PEER: Duration = Duration::from_secs(4);
-/// Longest delay between two attempts.
+/// Maximum time for which a missing event delays the later events of its sender.
+pub(super) const GAP_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout on a node that has never had a peer, and so cannot sync. If any members still list the node, one of them probes
+/// it within this time.
+pub(super) const GAP_TIMEOUT_WITHOUT_PEER: Duration = Duration::from_secs(4);
+/// Maximum delay between two repair attempts.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
-/// Number of members that must lack the events before they are given up, if the cluster has that many.
-pub(super) const WITNESSES: usize = 3;
-/// Most members that are remembered as lacking the events.
-const LACKING_MAX: usize = 16;
+/// Number of NACKs that are needed to abandon a gap early. In a smaller cluster, a NACK from every peer suffices.
+pub(super) const NACK_QUORUM: usize = 3;
+/// Maximum number of NACKs that are stored per gap.
+const NACKS_MAX: usize = 16;
 
-/// The last of a run of events that a member has passed but does not retain.
+/// The highest sequence number that a peer has evicted from its log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Evicted {
-    pub(super) through: u64,
+pub(super) struct Eviction {
+    pub(super) last_seq: u64,
     /// When that event was sent.
-    pub(super) time: Millis,
+    pub(super) sent_at: Millis,
 }
 
-/// The state of one gap. It starts anew whenever the origin's cursor moves.
+/// The repair state of one gap. It is reset whenever the origin's cursor advances.
 #[derive(Debug)]
 pub(super) struct Gap {
-    pub(super) since: Instant,
+    pub(super) opened_at: Instant,
     pub(super) retry_at: Instant,
-    pub(super) give_up_at: Instant,
-    /// Number of attempts that got no response. It rotates the choice of the next member.
-    pub(super) failures: usize,
-    /// Members that have responded without the next event.
-    lacking: Vec<NodeName>,
-    /// The smallest loss that a member has confirmed. Members that are only behind confirm nothing: after a partition, the whole
-    /// side of this node lacks the same events.
-    pub(super) evicted: Option<Evicted>,
+    pub(super) abandon_at: Instant,
+    /// Number of attempts without a response. Each failure rotates the choice to another peer.
+    pub(super) failure_count: usize,
+    /// The peers that have responded without the next event, oldest first.
+    nacked_by: Vec<NodeName>,
+    /// The lowest eviction that any peer has reported. A NACK alone is no evidence of loss, because the peer may only be
+    /// lagging: after a partition, all nodes on one side lack the same events.
+    pub(super) evicted: Option<Eviction>,
 }
 
 impl Gap {
-    /// A gap that is repaired after `delay`, which lets reordered packets arrive, and is given up after `wait`.
-    pub(super) fn new(now: Instant, delay: Duration, wait: Duration) -> Self {
+    /// Opens a gap. The first repair waits for `first_retry_delay`, so that reordered packets can still arrive.
+    pub(super) fn new(now: Instant, first_retry_delay: Duration, timeout: Duration) -> Self {
         Self {
-            since: now,
-            retry_at: now + delay,
-            give_up_at: now + wait,
-            failures: 0,
-            lacking: Vec::new(),
+            opened_at: now,
+            retry_at: now + first_retry_delay,
+            abandon_at: now + timeout,
+            failure_count: 0,
+            nacked_by: Vec::new(),
             evicted: None,
         }
     }
 
     /// Schedules the next attempt. The delay is proportional to the age of the gap, so it grows exponentially.
     pub(super) fn back_off(&mut self, now: Instant, delay_min: Duration) {
-        let age = now.saturating_duration_since(self.since);
+        let age = now.saturating_duration_since(self.opened_at);
         self.retry_at = now + (age / 2).min(BACKOFF_MAX).max(delay_min);
     }
 
-    pub(super) fn is_lacking(&self, member: &str) -> bool {
-        self.lacking.iter().any(|name| **name == *member)
+    pub(super) fn has_nack_from(&self, peer: &str) -> bool {
+        self.nacked_by.iter().any(|name| **name == *peer)
     }
 
-    /// Number of members that lack the next event.
-    pub(super) const fn lacking(&self) -> usize {
-        self.lacking.len()
+    pub(super) const fn nack_count(&self) -> usize {
+        self.nacked_by.len()
     }
 
-    /// Records that a member does not have the next event.
-    pub(super) fn note_lacking(&mut self, member: &str, evicted: Option<Evicted>) {
-        if !self.is_lacking(member) {
-            if self.lacking.len() == LACKING_MAX {
-                self.lacking.remove(0);
+    /// Records that a peer does not have the next event. `evicted` is set if the peer had the event and has evicted it.
+    pub(super) fn record_nack(&mut self, peer: &str, evicted: Option<Eviction>) {
+        if !self.has_nack_from(peer) {
+            if self.nacked_by.len() == NACKS_MAX {
+                self.nacked_by.remove(0);
             }
-            self.lacking.push(member.into());
+            self.nacked_by.push(peer.into());
         }
         self.evicted = self.evicted.into_iter().chain(evicted).min();
     }

@@ -1,29 +1,30 @@
-//! The horizon: the time before which events are stale for this node.
+//! The horizon: the time before which events are stale for this node, and are not delivered.
 //!
-//! It is the node's start, or the horizon that its snapshot has saved. If the node has never had a peer, a join moves the horizon to
-//! the start of that join. From the first contact with another node on, the horizon is fixed, except that forgetting an origin raises it.
+//! The horizon starts as the node's start time, or as the value in its snapshot. While the node has never had a peer, a join
+//! moves the horizon to the start of that join. The first contact with another node fixes the horizon. After that, it advances
+//! only when an idle origin is evicted.
 
 use super::log::Millis;
 use crate::serf::context::Context;
 
-/// Margin for the error of an event's estimated time, in milliseconds.
+/// Allowance for the error in an event's estimated send time, in milliseconds.
 const TRANSIT_MARGIN: Millis = 1000;
 /// Clocks are assumed to drift apart by less than one part in this many.
 const DRIFT_DIVISOR: Millis = 1000;
-/// Older than any real time, and far from overflow.
-pub(super) const ANCIENT: Millis = Millis::MIN / 4;
+/// A time before any real event, yet far enough from the minimum that arithmetic cannot overflow.
+pub(super) const DISTANT_PAST: Millis = Millis::MIN / 4;
 
 /// The current time. Unlike `Instant`, it includes the time for which the machine was suspended.
-pub(super) fn millis(cx: &Context) -> Millis {
-    Millis::try_from((cx.age() + cx.suspended).as_millis()).unwrap_or(-ANCIENT)
+pub(super) fn now_millis(cx: &Context) -> Millis {
+    Millis::try_from((cx.age() + cx.suspended).as_millis()).unwrap_or(-DISTANT_PAST)
 }
 
-/// The time that an untrusted age stands for.
+/// Converts an untrusted age from a peer to a local time.
 pub(super) fn time_from_age(now: Millis, age: u64) -> Millis {
-    now.saturating_sub_unsigned(age).max(ANCIENT)
+    now.saturating_sub_unsigned(age).max(DISTANT_PAST)
 }
 
-/// The age of a time, in milliseconds.
+/// Converts a local time to an age in milliseconds, for sending to a peer.
 pub(super) fn age_of(now: Millis, time: Millis) -> u64 {
     now.saturating_sub(time).try_into().unwrap_or(0)
 }
@@ -31,36 +32,36 @@ pub(super) fn age_of(now: Millis, time: Millis) -> u64 {
 #[derive(Debug)]
 pub(super) struct Horizon {
     time: Millis,
-    /// When the joins in progress began.
-    joining_since: Option<Millis>,
+    /// When the earliest of the joins in progress started. It overrides `time` until those joins complete.
+    join_started_at: Option<Millis>,
     is_fixed: bool,
-    replays: bool,
+    is_replaying: bool,
 }
 
 impl Horizon {
     /// The horizon of a node that has never had a peer.
-    pub(super) const fn new(replays: bool) -> Self {
+    pub(super) const fn new(is_replaying: bool) -> Self {
         Self {
             time: 0,
-            joining_since: None,
+            join_started_at: None,
             is_fixed: false,
-            replays,
+            is_replaying,
         }
     }
 
     /// The horizon of a node that returns to its cluster. If the snapshot has no usable horizon, as when Serf wrote it, the node
     /// replays all events above the snapshot's Lamport floor.
-    pub(super) fn restored(saved: Option<Millis>, replays: bool) -> Self {
+    pub(super) fn restored(saved: Option<Millis>, is_replaying: bool) -> Self {
         Self {
             time: saved.unwrap_or(0),
-            joining_since: None,
+            join_started_at: None,
             is_fixed: true,
-            replays: replays || saved.is_none(),
+            is_replaying: is_replaying || saved.is_none(),
         }
     }
 
     pub(super) fn time(&self) -> Millis {
-        self.joining_since.unwrap_or(self.time)
+        self.join_started_at.unwrap_or(self.time)
     }
 
     /// Whether the node has ever had a peer.
@@ -69,32 +70,32 @@ impl Horizon {
     }
 
     /// Whether events from before the horizon are delivered too, if they are above the Lamport floor. Missing ones are not reported.
-    pub(super) const fn replays(&self) -> bool {
-        self.replays
+    pub(super) const fn is_replaying(&self) -> bool {
+        self.is_replaying
     }
 
     pub(super) fn handle_join_started(&mut self, now: Millis, replay: bool) {
-        self.replays |= replay;
+        self.is_replaying |= replay;
         if !self.is_fixed {
-            self.joining_since.get_or_insert(now);
+            self.join_started_at.get_or_insert(now);
         }
     }
 
-    /// Handles that no join is in progress any more.
+    /// Reverts to the previous horizon if all joins have completed without reaching a peer.
     pub(super) const fn handle_joins_ended(&mut self) {
-        self.joining_since = None;
+        self.join_started_at = None;
     }
 
-    /// Handles contact with another node.
+    /// Fixes the horizon at its current value, on the first contact with another node.
     pub(super) fn fix(&mut self) {
-        self.time = self.joining_since.take().unwrap_or(self.time);
+        self.time = self.join_started_at.take().unwrap_or(self.time);
         self.is_fixed = true;
     }
 
-    /// Raises the horizon past an event, whose time other nodes may estimate differently.
-    pub(super) fn raise_past(&mut self, now: Millis, time: Millis) {
+    /// Advances the horizon past an event that was sent at `time`. The margin covers peers that estimate a later send time.
+    pub(super) fn advance_past(&mut self, now: Millis, time: Millis) {
         let margin = TRANSIT_MARGIN + (now - time) / DRIFT_DIVISOR;
         self.time = self.time.max((time + margin).min(now));
-        self.replays = false;
+        self.is_replaying = false;
     }
 }

@@ -10,24 +10,25 @@ use std::time::{Duration, Instant};
 use log::{debug, warn};
 use rand::RngExt as _;
 
-use super::gap::{Evicted, Gap, WAIT_MAX, WAIT_WITHOUT_PEER};
-use super::horizon::{Horizon, millis};
+use super::gap::{Eviction, GAP_TIMEOUT, GAP_TIMEOUT_WITHOUT_PEER, Gap};
+use super::horizon::{Horizon, now_millis};
 use super::log::{Entry, EventLog, Millis, OriginId};
 use super::loss::LossReporter;
-use super::wire::{EventId, HEADS_MAX, ORIGINS_MAX, Summary, sender};
+use super::wire::{EventId, HEADS_MAX, ORIGINS_MAX, Summary, decode_sender};
 use crate::model::Event;
 use crate::serf::context::Context;
 use crate::serf::history::History;
 use crate::serf::message::UserEventMessage;
 
-/// Most pending events that are delivered in one call. Each costs its subscribers far more than it costs here, so the limit is a count.
-const DELIVERIES_PER_CALL: usize = 256;
-/// Number of origins that a node tracks in a small cluster. In a larger one it is twice the number of members.
+/// Maximum number of pending events that one call delivers. This is a count and not a time slice, because most of the cost of an
+/// event arises later, in its subscribers.
+const DELIVERY_BATCH_MAX: usize = 256;
+/// Capacity of the origin table in a small cluster. In a larger cluster, the capacity is twice the number of members.
 const ORIGINS_MIN: usize = 1024;
-/// Shortest time for which a gap is attributed to reordering.
+/// Lower bound on [`reorder_delay`].
 const REORDER_DELAY_MIN: Duration = Duration::from_millis(20);
 /// A cursor is listed in summaries for this many probe intervals after it has moved.
-const HEAD_PROBES: u32 = 10;
+const HEAD_LIFETIME_PROBE_INTERVALS: u32 = 10;
 
 /// The receiving side of event delivery.
 #[derive(Debug)]
@@ -35,18 +36,19 @@ pub(super) struct Inbox {
     pub(super) log: EventLog,
     pub(super) horizon: Horizon,
     pub(super) gaps: BTreeMap<OriginId, Gap>,
-    /// The ready origins, by the Lamport time of their next event. Catch-up thus keeps the order between senders too.
+    /// The ready origins, ordered by the Lamport time of their next event, so that catch-up also preserves the order between
+    /// senders.
     ready: BTreeSet<(u64, OriginId)>,
-    /// The origin of this node's own events. It is drawn at the first event.
-    pub(super) own: Option<OriginId>,
-    /// The origins whose cursors have moved most recently, latest first.
-    recent: VecDeque<(OriginId, Instant)>,
-    /// Whether a cursor was opened since the table was last checked against its limit.
-    has_grown: bool,
+    /// The origin ID of this node's events, which is generated for the first event.
+    pub(super) local_origin: Option<OriginId>,
+    /// The origins whose cursors advanced most recently, newest first. Summaries list these cursors as heads.
+    recently_advanced: VecDeque<(OriginId, Instant)>,
+    /// Whether a cursor was opened since the origin table was last checked against its capacity.
+    needs_size_check: bool,
     pub(super) losses: LossReporter,
 }
 
-/// How long a gap is attributed to reordering: two round trips.
+/// How long to wait for a reordered packet before repairing a gap: two mean round-trip times.
 pub(super) fn reorder_delay(cx: &Context) -> Duration {
     let counters = cx.gossip.counters();
     let round_trip = counters.probe_ack_micros.checked_div(counters.probe_acks);
@@ -60,26 +62,28 @@ fn origins_max(cx: &Context) -> usize {
 impl Inbox {
     pub(super) fn new(log: EventLog, horizon: Horizon) -> Self {
         Self {
-            has_grown: log.len() > 0,
+            needs_size_check: log.len() > 0,
             log,
             horizon,
             gaps: BTreeMap::new(),
             ready: BTreeSet::new(),
-            own: None,
-            recent: VecDeque::new(),
+            local_origin: None,
+            recently_advanced: VecDeque::new(),
             losses: LossReporter::default(),
         }
     }
 
     /// The ID of this node's next event.
     pub(super) fn next_id(&mut self, cx: &mut Context) -> EventId {
-        let origin = *self.own.get_or_insert_with(|| super::random_id(cx));
+        let origin = *self
+            .local_origin
+            .get_or_insert_with(|| super::random_id(cx));
         let seq = self.log.cursor(origin).unwrap_or(0) + 1;
         EventId { origin, seq }
     }
 
     /// Delivers an event of this node, which has the ID from [`next_id`](Self::next_id).
-    pub(super) fn deliver_own(
+    pub(super) fn deliver_local(
         &mut self,
         cx: &mut Context,
         history: &mut History,
@@ -89,12 +93,12 @@ impl Inbox {
     ) {
         if id.seq == 1 {
             self.log.entry(id.origin).name = cx.config.name.as_str().into();
-            self.has_grown = true;
+            self.needs_size_check = true;
         }
-        self.deliver(cx, history, id, event, entry_now(cx, event, message));
+        self.deliver(cx, history, id, event, new_entry(cx, event, message));
     }
 
-    /// Handles an event that gossip has brought. Returns whether it is new, and should be forwarded.
+    /// Handles an event that arrived by gossip. Returns whether the event is new and should be forwarded.
     pub(super) fn handle_event(
         &mut self,
         cx: &mut Context,
@@ -104,17 +108,17 @@ impl Inbox {
         message: &[u8],
     ) -> bool {
         let cursor = self.log.cursor(id.origin);
-        if cursor >= Some(id.seq) || !self.note_head(cx, id) {
+        if cursor >= Some(id.seq) || !self.record_head(cx, id) {
             return false;
         }
-        // Without a cursor, only Serf's rule can tell a new event from a replay. It never applies to an origin with a cursor,
-        // since a busy sender would push the events of all others out of the window.
-        let is_trusted = cursor.is_some() || history.accepts_event_at(event.ltime);
-        if id.seq == 1 && is_trusted {
-            let name = sender(event.extensions).unwrap_or_default();
-            self.open(id.origin, 0, millis(cx), &name);
+        // Without a cursor, only the Lamport window can distinguish a new event from a replay. The window never applies to an
+        // origin with a cursor, because a busy sender would push the events of all other senders out of it.
+        let is_fresh = cursor.is_some() || history.accepts_event_at(event.ltime);
+        if id.seq == 1 && is_fresh {
+            let name = decode_sender(event.extensions).unwrap_or_default();
+            self.open_cursor(id.origin, 0, now_millis(cx), &name);
         }
-        let entry = entry_now(cx, event, message);
+        let entry = new_entry(cx, event, message);
         let origin = self.log.entry(id.origin);
         let is_next = origin.cursor() == Some(id.seq - 1) && origin.next_pending().is_none();
         let is_new = if is_next {
@@ -123,38 +127,40 @@ impl Inbox {
         } else {
             self.log.insert_pending(id.origin, id.seq, entry, false)
         };
-        self.update(cx, id.origin);
-        is_new && is_trusted
+        self.update_state(cx, id.origin);
+        is_new && is_fresh
     }
 
-    /// Notes that an event exists. Call [`update`](Self::update) afterwards. Returns `false` if there is no room for its origin.
-    pub(super) fn note_head(&mut self, cx: &Context, id: EventId) -> bool {
+    /// Records that an event exists. Call [`update_state`](Self::update_state) afterward. Returns `false` if the origin is
+    /// unknown and the table is full.
+    pub(super) fn record_head(&mut self, cx: &Context, id: EventId) -> bool {
         if self.gaps.len() >= origins_max(cx) && self.log.get(id.origin).is_none() {
             return false;
         }
         let origin = self.log.entry(id.origin);
         if id.seq > origin.head {
             origin.head = id.seq;
-            if self.own == Some(id.origin) {
+            if self.local_origin == Some(id.origin) {
                 warn!(
                     "serf: Another node sends events under this node's origin ID, so this machine was cloned or restored; drawing a new ID"
                 );
-                self.own = None;
+                self.local_origin = None;
             }
         }
         true
     }
 
-    /// Opens an origin's cursor at `seq`, unless it has one. `time` is when event `seq` was sent.
-    pub(super) fn open(&mut self, id: OriginId, seq: u64, time: Millis, name: &str) {
+    /// Initializes an origin's cursor to `seq`, unless the origin already has a cursor. `sent_at` is the send time of event
+    /// `seq`.
+    pub(super) fn open_cursor(&mut self, id: OriginId, seq: u64, sent_at: Millis, name: &str) {
         let origin = self.log.entry(id);
         if origin.name.is_empty() {
             origin.name = name.into();
         }
         if origin.cursor().is_none() {
-            self.log.jump(id, seq, time);
+            self.log.skip_to(id, seq, sent_at);
             self.gaps.remove(&id);
-            self.has_grown = true;
+            self.needs_size_check = true;
         }
     }
 
@@ -168,62 +174,63 @@ impl Inbox {
         entry: Entry,
     ) {
         let origin = self.log.entry(id.origin);
-        origin.is_past_horizon |= entry.time >= self.horizon.time();
-        let is_replayed = self.horizon.replays() && event.ltime >= history.event_floor();
-        let is_wanted = origin.is_past_horizon || is_replayed;
-        if history.note_identified(event) && is_wanted {
+        origin.is_past_horizon |= entry.sent_at >= self.horizon.time();
+        let is_replayed = self.horizon.is_replaying() && event.ltime >= history.event_floor();
+        let should_emit = origin.is_past_horizon || is_replayed;
+        if history.note_identified(event) && should_emit {
             cx.emit(Event::User(event.into()));
         }
         self.log.append(id.origin, id.seq, entry);
-        self.note_progress(cx.now, id.origin);
+        self.record_progress(cx.now, id.origin);
     }
 
-    fn note_progress(&mut self, now: Instant, id: OriginId) {
+    fn record_progress(&mut self, now: Instant, id: OriginId) {
         self.gaps.remove(&id);
-        self.recent.retain(|(recent, _)| *recent != id);
-        self.recent.truncate(HEADS_MAX - 1);
-        self.recent.push_front((id, now));
+        self.recently_advanced.retain(|(other, _)| *other != id);
+        self.recently_advanced.truncate(HEADS_MAX - 1);
+        self.recently_advanced.push_front((id, now));
     }
 
-    /// Derives an origin's state after a change of its cursor, head or pending events.
-    pub(super) fn update(&mut self, cx: &mut Context, id: OriginId) {
+    /// Recomputes whether an origin is current, ready or has a gap. Call it after any change to the origin's cursor, head or
+    /// pending events.
+    pub(super) fn update_state(&mut self, cx: &mut Context, id: OriginId) {
         let Some(origin) = self.log.get(id) else {
             return;
         };
         let first_pending = origin
             .pending()
             .next()
-            .map(|(seq, entry)| (seq, entry.time));
+            .map(|(seq, entry)| (seq, entry.sent_at));
         if let Some(next) = origin.next_pending() {
             self.ready.insert((next.ltime, id));
             self.gaps.remove(&id);
-        } else if let Some((seq, time)) = first_pending
+        } else if let Some((seq, sent_at)) = first_pending
             && seq - 1 <= origin.abandoned_through
             && origin.cursor().is_some()
         {
-            self.skip(cx, id, seq - 1, time);
-            self.update(cx, id);
+            self.skip_events(cx, id, seq - 1, sent_at);
+            self.update_state(cx, id);
         } else if origin.cursor() < Some(origin.head) {
-            let wait = if self.horizon.is_fixed() {
-                WAIT_MAX
+            let timeout = if self.horizon.is_fixed() {
+                GAP_TIMEOUT
             } else {
-                WAIT_WITHOUT_PEER
+                GAP_TIMEOUT_WITHOUT_PEER
             };
             self.gaps.entry(id).or_insert_with(|| {
                 let jitter = cx.rng.random_range(1.0..2.0);
-                Gap::new(cx.now, reorder_delay(cx).mul_f64(jitter), wait)
+                Gap::new(cx.now, reorder_delay(cx).mul_f64(jitter), timeout)
             });
         }
     }
 
-    /// Whether events only wait for a time slice.
+    /// Whether any pending event is deliverable now.
     pub(super) fn has_backlog(&self) -> bool {
         !self.ready.is_empty()
     }
 
-    /// Delivers pending events, for one time slice.
+    /// Delivers one batch of pending events, in Lamport order across origins.
     pub(super) fn deliver_ready(&mut self, cx: &mut Context, history: &mut History) {
-        for _ in 0..DELIVERIES_PER_CALL {
+        for _ in 0..DELIVERY_BATCH_MAX {
             let Some((_, origin)) = self.ready.pop_first() else {
                 return;
             };
@@ -239,25 +246,26 @@ impl Inbox {
                     self.deliver(cx, history, EventId { origin, seq }, &event, entry);
                 }
             }
-            self.update(cx, origin);
+            self.update_state(cx, origin);
         }
     }
 
-    /// Gives up the gaps that have reached their deadlines.
+    /// Abandons the gaps whose deadlines have passed.
     pub(super) fn handle_timeout(&mut self, cx: &mut Context, history: &History) {
         let now = cx.now;
-        let expired = self.gaps.extract_if(.., |_, gap| gap.give_up_at <= now);
+        let expired = self.gaps.extract_if(.., |_, gap| gap.abandon_at <= now);
         for (id, gap) in expired.collect::<Vec<_>>() {
             if gap.evicted.is_none() && self.log.cursor(id).is_none() {
-                self.drop_replays(history, id);
+                self.discard_replays(history, id);
             }
-            self.give_up(cx, id, &gap);
-            self.update(cx, id);
+            self.abandon_gap(cx, id, &gap);
+            self.update_state(cx, id);
         }
     }
 
-    /// No member knows this origin, so its events may be replays, and Serf's rule decides.
-    fn drop_replays(&mut self, history: &History, id: OriginId) {
+    /// Discards the pending events that fall outside the Lamport window. No peer knows their origin, so they may be replayed
+    /// packets.
+    fn discard_replays(&mut self, history: &History, id: OriginId) {
         while let Some((seq, entry)) = self.log.get(id).and_then(|origin| origin.pending().next())
             && !history.accepts_event_at(entry.ltime)
         {
@@ -266,66 +274,70 @@ impl Inbox {
         }
     }
 
-    fn give_up(&mut self, cx: &mut Context, id: OriginId, gap: &Gap) {
+    /// Skips the missing events, up to the first pending event or the lowest eviction that a peer has reported.
+    fn abandon_gap(&mut self, cx: &mut Context, id: OriginId, gap: &Gap) {
         let origin = self.log.entry(id);
-        let before_pending = origin.pending().next().map(|(seq, entry)| Evicted {
-            through: seq - 1,
-            time: entry.time,
+        let up_to_pending = origin.pending().next().map(|(seq, entry)| Eviction {
+            last_seq: seq - 1,
+            sent_at: entry.sent_at,
         });
-        let Some(lost) = gap.evicted.into_iter().chain(before_pending).min() else {
-            // Nothing waits, and nobody has confirmed the head. If it is real, a later summary reveals it again.
+        let Some(lost) = gap.evicted.into_iter().chain(up_to_pending).min() else {
+            // No event is pending, and no peer has confirmed the head. If the head is real, a later summary reveals it again.
             match origin.cursor() {
                 Some(cursor) => origin.head = cursor,
                 None => self.log.remove(id),
             }
             return;
         };
-        // Later gaps of this origin go too, if they have waited as long or were evicted as well.
-        let last = origin.pending().next_back().map(|(seq, _)| seq);
-        let timed_out = last.filter(|_| gap.since + WAIT_MAX <= cx.now);
-        let evicted = gap.evicted.map(|evicted| evicted.through);
-        origin.abandoned_through = timed_out.max(evicted).unwrap_or(0);
+        // Also abandon the later gaps of this origin that have timed out or were evicted, so that their timeouts do not add up.
+        let last_pending = origin.pending().next_back().map(|(seq, _)| seq);
+        let timed_out_through = last_pending.filter(|_| gap.opened_at + GAP_TIMEOUT <= cx.now);
+        let evicted = gap.evicted.map(|evicted| evicted.last_seq);
+        origin.abandoned_through = timed_out_through.max(evicted).unwrap_or(0);
         if origin.cursor().is_none() && !self.horizon.is_fixed() {
-            // Before its first contact with a peer, a node is not owed any events.
-            self.open(id, lost.through, lost.time, "");
+            // A node that has never had a peer cannot have lost any events.
+            self.open_cursor(id, lost.last_seq, lost.sent_at, "");
         } else {
-            self.open(id, 0, lost.time, "");
-            self.skip(cx, id, lost.through, lost.time);
+            self.open_cursor(id, 0, lost.sent_at, "");
+            self.skip_events(cx, id, lost.last_seq, lost.sent_at);
         }
     }
 
-    /// Moves the cursor past missing events, and reports them unless they are from before the horizon. `time` is when the last
-    /// of them was sent.
-    fn skip(&mut self, cx: &mut Context, id: OriginId, through: u64, time: Millis) {
+    /// Advances the cursor to `last_seq`, and reports the missing events unless they precede the horizon. `sent_at` is the send
+    /// time of event `last_seq`.
+    fn skip_events(&mut self, cx: &mut Context, id: OriginId, last_seq: u64, sent_at: Millis) {
         let origin = self.log.entry(id);
-        let count = through.saturating_sub(origin.cursor().unwrap_or(0));
+        let count = last_seq.saturating_sub(origin.cursor().unwrap_or(0));
         if count == 0 {
             return;
         }
-        if origin.is_past_horizon || time >= self.horizon.time() {
+        if origin.is_past_horizon || sent_at >= self.horizon.time() {
             self.losses.report(cx, origin.name.clone(), count);
         }
-        self.log.jump(id, through, time);
-        self.note_progress(cx.now, id);
+        self.log.skip_to(id, last_seq, sent_at);
+        self.record_progress(cx.now, id);
     }
 
-    /// Forgets the longest idle origins if there are too many, and returns them. The horizon rises past their last events, so that
-    /// these events cannot be delivered again.
-    pub(super) fn forget_idle(&mut self, cx: &Context) -> Vec<OriginId> {
-        if !std::mem::take(&mut self.has_grown) || self.log.len() <= origins_max(cx) {
+    /// Evicts the least recently active origins while the table exceeds its capacity, and returns their IDs. The horizon
+    /// advances past their last events, so that those events cannot be delivered again.
+    pub(super) fn evict_idle_origins(&mut self, cx: &Context) -> Vec<OriginId> {
+        if !std::mem::take(&mut self.needs_size_check) || self.log.len() <= origins_max(cx) {
             return Vec::new();
         }
         let idle = self.log.iter();
-        let idle = idle
-            .filter(|(id, origin)| origin.cursor() == Some(origin.head) && Some(*id) != self.own);
-        let mut idle: Vec<_> = idle.map(|(id, origin)| (origin.last_time(), id)).collect();
+        let idle = idle.filter(|(id, origin)| {
+            origin.cursor() == Some(origin.head) && Some(*id) != self.local_origin
+        });
+        let mut idle: Vec<_> = idle
+            .map(|(id, origin)| (origin.last_sent_at(), id))
+            .collect();
         let excess = idle.len().saturating_sub(origins_max(cx));
         if excess > 0 {
             idle.select_nth_unstable(excess);
         }
         idle.truncate(excess);
-        for (time, id) in &idle {
-            self.horizon.raise_past(millis(cx), *time);
+        for (sent_at, id) in &idle {
+            self.horizon.advance_past(now_millis(cx), *sent_at);
             self.log.remove(*id);
         }
         idle.into_iter().map(|(_, id)| id).collect()
@@ -333,11 +345,11 @@ impl Inbox {
 
     /// Summarizes the cursors for other nodes.
     pub(super) fn summary(&self, cx: &Context, wants_sync: bool) -> Summary {
-        let lifetime = HEAD_PROBES * cx.gossip.timing().probe_interval;
+        let lifetime = HEAD_LIFETIME_PROBE_INTERVALS * cx.gossip.timing().probe_interval;
         let recent = self
-            .recent
+            .recently_advanced
             .iter()
-            .filter(|(_, moved)| *moved + lifetime > cx.now);
+            .filter(|(_, advanced_at)| *advanced_at + lifetime > cx.now);
         let heads = recent.filter_map(|&(origin, _)| {
             let seq = self.log.cursor(origin)?;
             Some(EventId { origin, seq })
@@ -350,7 +362,7 @@ impl Inbox {
         }
     }
 
-    /// Handles contact with another node.
+    /// Fixes the horizon on the first contact with a peer.
     pub(super) fn handle_contact(&mut self, cx: &mut Context) {
         if !self.horizon.is_fixed() {
             self.horizon.fix();
@@ -358,17 +370,17 @@ impl Inbox {
         }
     }
 
-    /// Restarts the deadlines of all gaps, because this node has had no chance to repair them.
+    /// Resets the timeouts of all gaps, after a period in which this node could not repair them.
     pub(super) fn restart_gaps(&mut self, cx: &mut Context) {
         for id in std::mem::take(&mut self.gaps).into_keys() {
-            self.update(cx, id);
+            self.update_state(cx, id);
         }
     }
 }
 
-fn entry_now(cx: &Context, event: &UserEventMessage<'_>, message: &[u8]) -> Entry {
+fn new_entry(cx: &Context, event: &UserEventMessage<'_>, message: &[u8]) -> Entry {
     Entry {
-        time: millis(cx),
+        sent_at: now_millis(cx),
         ltime: event.ltime,
         message: message.into(),
     }

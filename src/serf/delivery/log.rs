@@ -1,9 +1,11 @@
-//! The event log: a cursor per origin, the delivered events that are kept for other nodes, and the events that wait for their turn.
+//! The event log: a cursor per origin, the delivered events that are *retained* for peers, and the out-of-order events that are
+//! *pending*.
 //!
-//! This is storage only. It accounts for memory and maintains the digest of the cursors, but decides nothing about delivery.
+//! The log only stores events. It accounts for their memory and maintains the digest of the cursors, but makes no delivery
+//! decisions.
 //!
-//! Invariants: the retained events of an origin are consecutive, end at its cursor, and have ascending times. Pending events are
-//! beyond the cursor.
+//! Invariants: the retained events of an origin are consecutive, end at its cursor, and have nondecreasing send times. Pending
+//! events are beyond the cursor.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,7 +17,7 @@ pub(super) type OriginId = u64;
 /// Milliseconds since this node started, negative for earlier times. Other nodes only ever see ages, so clocks need not be synchronized.
 pub(super) type Millis = i64;
 
-/// Memory of a stored event besides its bytes: its queue slot and the allocator's overhead.
+/// Memory overhead of a stored event: its queue slot and the allocator's bookkeeping.
 pub(super) const ENTRY_BYTES: usize = 48;
 /// Pending events may take this many bytes even if the history is smaller, so that reordered packets never cause loss.
 const PENDING_BYTES_MIN: usize = 64 * 1024;
@@ -27,8 +29,8 @@ const EVICTION_BATCH_DIVISOR: usize = 64;
 /// An encoded event.
 #[derive(Debug)]
 pub(super) struct Entry {
-    /// When the event was sent. The estimate is late by the time that the event spent in transit.
-    pub(super) time: Millis,
+    /// The estimated send time. The estimate is late by the time that the event spent in transit.
+    pub(super) sent_at: Millis,
     pub(super) ltime: u64,
     /// The message as its sender encoded it.
     pub(super) message: Box<[u8]>,
@@ -63,25 +65,25 @@ impl Retained {
     }
 }
 
-/// What this node knows about the events of one origin.
+/// The delivery state of one origin.
 #[derive(Debug, Default)]
 pub(super) struct Origin {
-    /// The sender's node name. It is empty until event 1 or a sync has brought it.
+    /// The sender's node name, or empty until event 1 or a sync supplies it.
     pub(super) name: NodeName,
-    /// The highest sequence number that is known to exist, which may be only a hint.
+    /// The highest sequence number that any peer has reported. It is an unverified hint.
     pub(super) head: u64,
-    /// Missing events up to this number have been given up.
+    /// Gaps up to this sequence number are skipped without another repair attempt.
     pub(super) abandoned_through: u64,
     /// Whether all further events are newer than the horizon.
     pub(super) is_past_horizon: bool,
-    /// The last event that was delivered or skipped. `None` until it is known where this node's share of the events begins.
+    /// The last event that was delivered or skipped. `None` until the node knows which event is the first after its horizon.
     cursor: Option<u64>,
     retained: Retained,
-    /// The time of the event before the first retained one, or an upper bound of it.
-    trimmed_at: Millis,
+    /// An upper bound on the send time of the last event that is no longer retained.
+    evicted_sent_at: Millis,
     pending: BTreeMap<u64, Entry>,
-    /// Whether the origin is listed in [`EventLog::changed`].
-    is_changed: bool,
+    /// Whether the origin is listed in [`EventLog::dirty`].
+    is_dirty: bool,
 }
 
 impl Origin {
@@ -95,9 +97,9 @@ impl Origin {
     }
 
     /// The number of the first retained event that was sent at `time` or later.
-    pub(super) fn first_since(&self, time: Millis) -> u64 {
+    pub(super) fn first_seq_since(&self, time: Millis) -> u64 {
         let entries = &self.retained.entries;
-        self.first_retained() + entries.partition_point(|entry| entry.time < time) as u64
+        self.first_retained() + entries.partition_point(|entry| entry.sent_at < time) as u64
     }
 
     pub(super) fn retained(&self, seq: u64) -> Option<&Entry> {
@@ -106,14 +108,14 @@ impl Origin {
     }
 
     /// When an event up to the cursor was sent. For events that are not retained, this is an upper bound.
-    pub(super) fn time_of(&self, seq: u64) -> Millis {
+    pub(super) fn sent_at_of(&self, seq: u64) -> Millis {
         self.retained(seq)
-            .map_or(self.trimmed_at, |entry| entry.time)
+            .map_or(self.evicted_sent_at, |entry| entry.sent_at)
     }
 
     /// When the event at the cursor was sent.
-    pub(super) fn last_time(&self) -> Millis {
-        self.time_of(self.cursor.unwrap_or(0))
+    pub(super) fn last_sent_at(&self) -> Millis {
+        self.sent_at_of(self.cursor.unwrap_or(0))
     }
 
     /// The pending events with their numbers, in order.
@@ -149,8 +151,8 @@ pub(super) struct EventLog {
     retained_bytes: usize,
     pending_bytes: usize,
     digest: u64,
-    /// Origins whose cursors have moved since [`pop_changed`](Self::pop_changed) last returned them.
-    changed: Vec<OriginId>,
+    /// Origins whose cursors have moved since [`pop_dirty`](Self::pop_dirty) last returned them.
+    dirty: Vec<OriginId>,
 }
 
 impl EventLog {
@@ -195,12 +197,12 @@ impl EventLog {
         terms.fold(self.digest, u64::wrapping_sub) as u32
     }
 
-    /// Returns an origin whose cursor has moved.
-    pub(super) fn pop_changed(&mut self) -> Option<(OriginId, &Origin)> {
+    /// Returns the next origin whose cursor has changed since it was last returned.
+    pub(super) fn pop_dirty(&mut self) -> Option<(OriginId, &Origin)> {
         loop {
-            let id = self.changed.pop()?;
+            let id = self.dirty.pop()?;
             if let Some(origin) = self.origins.get_mut(&id) {
-                origin.is_changed = false;
+                origin.is_dirty = false;
                 return self.get(id).map(|origin| (id, origin));
             }
         }
@@ -212,39 +214,40 @@ impl EventLog {
         origin.cursor = Some(cursor);
         origin.head = origin.head.max(cursor);
         self.digest = self.digest.wrapping_add(origin.digest(id));
-        if !std::mem::replace(&mut origin.is_changed, true) {
-            self.changed.push(id);
+        if !std::mem::replace(&mut origin.is_dirty, true) {
+            self.dirty.push(id);
         }
         origin
     }
 
-    /// Opens the cursor at `seq`, or moves it there, without the events in between. `time` is when event `seq` was sent.
-    pub(super) fn jump(&mut self, id: OriginId, seq: u64, time: Millis) {
+    /// Sets the cursor to `seq`, and drops the retained events, which no longer end at the cursor. `sent_at` is the send time of
+    /// event `seq`.
+    pub(super) fn skip_to(&mut self, id: OriginId, seq: u64, sent_at: Millis) {
         let origin = self.set_cursor(id, seq);
-        origin.trimmed_at = time;
+        origin.evicted_sent_at = sent_at;
         let retained = std::mem::take(&mut origin.retained);
         let later = origin.pending.split_off(&(seq + 1));
-        let passed = std::mem::replace(&mut origin.pending, later);
+        let skipped = std::mem::replace(&mut origin.pending, later);
         self.retained_bytes -= retained.bytes;
-        self.pending_bytes -= passed.values().map(Entry::bytes).sum::<usize>();
+        self.pending_bytes -= skipped.values().map(Entry::bytes).sum::<usize>();
     }
 
     /// Moves the cursor to the next event, which is `seq`, and retains the event.
     pub(super) fn append(&mut self, id: OriginId, seq: u64, mut entry: Entry) {
         self.retained_bytes += entry.bytes();
         let origin = self.set_cursor(id, seq);
-        // Estimates jitter with the time in transit, but searches need ascending times.
+        // Transit times vary, but `first_seq_since` needs sorted send times for its binary search.
         if let Some(previous) = origin.retained.entries.back() {
-            entry.time = entry.time.max(previous.time);
+            entry.sent_at = entry.sent_at.max(previous.sent_at);
         }
         origin.retained.push(entry);
         self.evict();
     }
 
-    /// Stores an event that cannot be delivered yet, if there is room. Returns whether it was stored now.
+    /// Stores an event that cannot be delivered yet. Returns `false` if the event is a duplicate or exceeds the memory limit.
     ///
-    /// An event that does not fit is not lost, because a sync fetches it again. `is_catch_up` marks an event that only waits for
-    /// its time slice.
+    /// An event that does not fit is not lost, because a sync fetches it again. `is_catch_up` marks an event that a sync has
+    /// fetched in order. Such an event may exceed the limit, so that out-of-order events cannot block their own repair.
     pub(super) fn insert_pending(
         &mut self,
         id: OriginId,
@@ -257,8 +260,8 @@ impl EventLog {
             limit = limit.saturating_add(limit.min(CATCH_UP_BYTES_MAX));
         }
         let origin = self.origins.entry(id).or_default();
-        if let Some(known) = origin.pending.get_mut(&seq) {
-            known.time = known.time.min(entry.time);
+        if let Some(existing) = origin.pending.get_mut(&seq) {
+            existing.sent_at = existing.sent_at.min(entry.sent_at);
             return false;
         }
         if origin.cursor >= Some(seq) || self.pending_bytes + entry.bytes() > limit {
@@ -277,7 +280,7 @@ impl EventLog {
         Some((seq, entry))
     }
 
-    /// Retains an event without an ID, and drops those that Serf's window of Lamport times has passed.
+    /// Retains an anonymous event, and drops those that have fallen out of the Lamport window.
     pub(super) fn append_anonymous(&mut self, entry: Entry) {
         let oldest = entry.ltime.saturating_sub(SLOTS as u64);
         self.retained_bytes += entry.bytes();
@@ -314,25 +317,27 @@ impl EventLog {
         }
     }
 
-    /// Evicts the oldest events of the origin that retains the most, so that a busy sender does not displace the events of quiet ones.
+    /// Evicts events until the log fits its capacity. The origin with the most retained bytes loses its oldest events first, so
+    /// that a busy sender cannot displace the events of quiet senders.
     fn evict(&mut self) {
         while self.bytes() > self.capacity && self.retained_bytes > 0 {
             let origins = self.origins.values_mut();
             let origins =
-                origins.map(|origin| (&mut origin.retained, Some(&mut origin.trimmed_at)));
-            let all = origins.chain([(&mut self.anonymous, None)]);
-            let Some((retained, mut trimmed_at)) = all.max_by_key(|(retained, _)| retained.bytes)
+                origins.map(|origin| (&mut origin.retained, Some(&mut origin.evicted_sent_at)));
+            let queues = origins.chain([(&mut self.anonymous, None)]);
+            let Some((retained, mut evicted_sent_at)) =
+                queues.max_by_key(|(retained, _)| retained.bytes)
             else {
                 return;
             };
             let batch = (self.capacity / EVICTION_BATCH_DIVISOR).min(retained.bytes / 2);
-            let kept = retained.bytes.saturating_sub(batch.max(1));
-            while retained.bytes > kept
+            let target_bytes = retained.bytes.saturating_sub(batch.max(1));
+            while retained.bytes > target_bytes
                 && let Some(entry) = retained.pop()
             {
                 self.retained_bytes -= entry.bytes();
-                if let Some(trimmed_at) = &mut trimmed_at {
-                    **trimmed_at = entry.time;
+                if let Some(evicted_sent_at) = &mut evicted_sent_at {
+                    **evicted_sent_at = entry.sent_at;
                 }
             }
         }
@@ -347,7 +352,7 @@ mod tests {
 
     fn entry(time: Millis, length: usize) -> Entry {
         Entry {
-            time,
+            sent_at: time,
             ltime: 1,
             message: vec![0; length].into(),
         }
@@ -362,20 +367,20 @@ mod tests {
         let busy = log.get(2).unwrap();
         let first = busy.first_retained();
         assert!((900..920).contains(&first), "{first}");
-        assert_eq!(busy.time_of(1), first as Millis - 1);
+        assert_eq!(busy.sent_at_of(1), first as Millis - 1);
     }
 
     #[test]
     fn digest_depends_only_on_the_cursors() {
-        let (mut one, mut other) = (EventLog::new(1000), EventLog::new(0));
-        (1..=3).for_each(|seq| one.append(7, seq, entry(0, 1)));
-        other.jump(7, 3, 0);
-        other.jump(8, 1, 0);
-        other.entry(9).head = 4;
-        assert_ne!(one.digest([].into_iter()), other.digest([].into_iter()));
-        assert_eq!(one.digest([8].into_iter()), other.digest([8].into_iter()));
-        other.remove(8);
-        assert_eq!(one.digest([].into_iter()), other.digest([].into_iter()));
+        let (mut left, mut right) = (EventLog::new(1000), EventLog::new(0));
+        (1..=3).for_each(|seq| left.append(7, seq, entry(0, 1)));
+        right.skip_to(7, 3, 0);
+        right.skip_to(8, 1, 0);
+        right.entry(9).head = 4;
+        assert_ne!(left.digest([].into_iter()), right.digest([].into_iter()));
+        assert_eq!(left.digest([8].into_iter()), right.digest([8].into_iter()));
+        right.remove(8);
+        assert_eq!(left.digest([].into_iter()), right.digest([].into_iter()));
     }
 
     proptest! {
@@ -390,7 +395,7 @@ mod tests {
                 match step {
                     0 | 1 if log.entry(id).next_pending().is_none() => log.append(id, next, entry(time, length)),
                     2 => drop(log.insert_pending(id, next + length as u64 % 5, entry(time, length), false)),
-                    3 => log.jump(id, next, time),
+                    3 => log.skip_to(id, next, time),
                     4 => log.append_anonymous(entry(time, length)),
                     _ => log.remove(id),
                 }
@@ -401,7 +406,7 @@ mod tests {
                 prop_assert_eq!((retained, pending), (log.retained_bytes, log.pending_bytes));
                 prop_assert!(retained == 0 || log.bytes() <= capacity);
                 for (_, origin) in log.iter() {
-                    prop_assert!(origin.retained.entries.iter().is_sorted_by_key(|entry| entry.time));
+                    prop_assert!(origin.retained.entries.iter().is_sorted_by_key(|entry| entry.sent_at));
                 }
             }
         }

@@ -4,18 +4,20 @@
 //! basis. A receiver keeps one *cursor* per origin, delivers the next event and holds later ones. Anti-entropy repairs the rest:
 //! *summaries* in acks and push/pulls reveal what is missing, and a *sync* over TCP fetches it from the log of another member.
 //!
+//! The technique is Scuttlebutt reconciliation (van Renesse et al., 2008) on top of best-effort multicast.
+//!
 //! | module | responsibility |
 //! |---|---|
 //! | [`inbox`] | delivery in order, and the bound on origins |
 //! | [`loss`] | reports of skipped events |
 //! | [`log`] | cursors and stored events, within `event_history_bytes` |
 //! | [`horizon`] | which events are too old for this node |
-//! | [`gap`] | retries, and when to give up |
+//! | [`gap`] | retry backoff and timeout for missing events |
 //! | [`sync`], [`exchange`] | when to sync and with which member; the content of a sync |
 //! | [`wire`] | encodings |
 //!
-//! Events of Serf agents, and copies that Serf agents pass on in push/pulls, have no ID. Such *anonymous* events are subject to Serf's
-//! rule alone (see [`History`]). `docs/guarantees.md` states the contract, and `docs/internals.md` explains the design.
+//! Events from Serf agents, and copies that Serf agents relay in push/pulls, have no ID. Such *anonymous* events are deduplicated by Lamport
+//! time, as in Serf (see [`History`]). `docs/guarantees.md` states the contract, and `docs/internals.md` explains the design.
 
 mod exchange;
 mod gap;
@@ -28,12 +30,12 @@ mod wire;
 
 use std::time::{Duration, Instant};
 
-use self::horizon::{ANCIENT, Horizon, millis};
+use self::horizon::{DISTANT_PAST, Horizon, now_millis};
 use self::inbox::Inbox;
 use self::log::{ENTRY_BYTES, Entry, EventLog, Millis, mix};
-use self::sync::Syncs;
+use self::sync::SyncScheduler;
 pub(super) use self::wire::push_sender;
-use self::wire::{EventId, Summary, sender};
+use self::wire::{EventId, Summary, decode_sender};
 use super::config::SerfConfig;
 use super::context::Context;
 use super::history::History;
@@ -45,20 +47,21 @@ use crate::model::{ClusterError, Event, NodeName, StreamId};
 
 /// The summary in acks is encoded at most this often.
 const SUMMARY_INTERVAL: Duration = Duration::from_millis(20);
-/// A node that has peers runs at least once per probe interval. After this many intervals without a call, it was stalled.
-const STALL_PROBES: u32 = 2;
+/// A node with peers wakes up at least once per probe interval, so this many intervals without any input mean that it was
+/// stalled.
+const STALL_PROBE_INTERVALS: u32 = 2;
 
 /// Packets that are read within this many milliseconds after a stall are assumed to have waited in the socket buffer.
-const BACKLOG_MILLIS: Millis = 50;
+const SOCKET_BACKLOG_MILLIS: Millis = 50;
 
-/// A 64-bit number that does not repeat even if the machine is cloned.
+/// Draws a random ID from the operating system, so that clones of a machine draw different IDs.
 fn random_id(cx: &mut Context) -> u64 {
     u64::from(cx.gossip.unguessable()) << 32 | u64::from(cx.gossip.unguessable())
 }
 
 /// Counters and gauges for `stats`.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct DeliveryFigures {
+pub(super) struct DeliveryStats {
     pub(super) history_bytes: usize,
     pub(super) origins: usize,
     pub(super) gaps: usize,
@@ -91,16 +94,16 @@ impl Handover {
 #[derive(Debug)]
 pub(super) struct Delivery {
     inbox: Inbox,
-    syncs: Syncs,
+    syncs: SyncScheduler,
     /// The wall-clock time of this node's start, in milliseconds since the Unix epoch.
     started_unix: Option<Millis>,
-    /// For how long the machine had been suspended before this node started.
+    /// The total time for which the machine had been suspended when this node started.
     suspended_at_start: Duration,
     /// The time of the last input, with and without the time for which the machine was suspended.
     last_input: Millis,
     last_instant: Option<Instant>,
-    summarized_at: Option<Instant>,
-    /// The node is shutting down. Events are left for its next run.
+    summary_encoded_at: Option<Instant>,
+    /// Set at shutdown. The cursors no longer advance, so the next run fetches any later events.
     is_stopped: bool,
     /// Scratch buffers for encoding.
     records: Vec<u8>,
@@ -109,7 +112,8 @@ pub(super) struct Delivery {
 
 /// Start, stop and persistence.
 impl Delivery {
-    /// `recovered` is the content of the snapshot, and `has_peers` tells whether it lists other nodes.
+    /// Restores the cursors and the horizon from the snapshot, if there is one. `has_peers` is set if the snapshot lists other
+    /// nodes.
     pub(super) fn new(config: &SerfConfig, recovered: Option<&Recovered>, has_peers: bool) -> Self {
         let started_unix = config
             .wall_clock
@@ -120,8 +124,8 @@ impl Delivery {
         };
         let saved_horizon = recovered.and_then(|recovered| from_unix(recovered.horizon?));
         // A saved horizon shows that the node has had a peer, even if all its peers left before it stopped.
-        let returns = has_peers || saved_horizon.is_some();
-        let horizon = if returns {
+        let is_rejoining = has_peers || saved_horizon.is_some();
+        let horizon = if is_rejoining {
             Horizon::restored(saved_horizon, config.replay)
         } else {
             Horizon::new(config.replay)
@@ -129,21 +133,25 @@ impl Delivery {
         let mut log = EventLog::new(config.event_history_bytes_max);
         for (id, saved) in recovered.iter().flat_map(|recovered| &recovered.cursors) {
             let time = from_unix(saved.unix_seconds.saturating_mul(1000));
-            log.jump(*id, saved.seq.min(wire::SEQ_MAX), time.unwrap_or(ANCIENT));
+            log.skip_to(
+                *id,
+                saved.seq.min(wire::SEQ_MAX),
+                time.unwrap_or(DISTANT_PAST),
+            );
             let origin = log.entry(*id);
             origin.name = saved.sender.clone();
-            // The previous run may have opened the cursor from a member that was behind, with stale events still to come.
-            origin.is_past_horizon = !returns || time >= saved_horizon;
+            // The previous run may have initialized the cursor from a lagging member, so stale events may still follow it.
+            origin.is_past_horizon = !is_rejoining || time >= saved_horizon;
         }
-        while log.pop_changed().is_some() {}
+        while log.pop_dirty().is_some() {}
         Self {
             inbox: Inbox::new(log, horizon),
-            syncs: Syncs::new(),
+            syncs: SyncScheduler::new(),
             started_unix,
             suspended_at_start: config.suspended_time.map_or(Duration::ZERO, |time| time()),
             last_input: 0,
             last_instant: None,
-            summarized_at: None,
+            summary_encoded_at: None,
             is_stopped: false,
             records: Vec::new(),
             encoded: Vec::new(),
@@ -160,21 +168,21 @@ impl Delivery {
         self.is_stopped
     }
 
-    /// Bounds the number of origins, and records changes in the snapshot. Call it after every input.
+    /// Evicts excess origins, and records the cursors and the horizon in the snapshot. Call it after every input.
     pub(super) fn persist(&mut self, cx: &Context, snapshot: Option<&mut Snapshot>) {
-        let forgotten = self.inbox.forget_idle(cx);
+        let evicted_origins = self.inbox.evict_idle_origins(cx);
         let Some(snapshot) = snapshot else {
-            while self.inbox.log.pop_changed().is_some() {}
+            while self.inbox.log.pop_dirty().is_some() {}
             return;
         };
         let to_unix = |time: Millis| u64::try_from(self.started_unix?.saturating_add(time)).ok();
-        forgotten
+        evicted_origins
             .into_iter()
             .for_each(|id| snapshot.forget_cursor(id));
-        while let Some((id, origin)) = self.inbox.log.pop_changed() {
+        while let Some((id, origin)) = self.inbox.log.pop_dirty() {
             let cursor = SavedCursor {
                 seq: origin.cursor().unwrap_or(0),
-                unix_seconds: to_unix(origin.last_time()).unwrap_or(0) / 1000,
+                unix_seconds: to_unix(origin.last_sent_at()).unwrap_or(0) / 1000,
                 sender: origin.name.clone(),
             };
             snapshot.handle_cursor(cx.now, id, cursor);
@@ -186,14 +194,14 @@ impl Delivery {
         }
     }
 
-    pub(super) fn figures(&self) -> DeliveryFigures {
-        DeliveryFigures {
+    pub(super) fn stats(&self) -> DeliveryStats {
+        DeliveryStats {
             history_bytes: self.inbox.log.bytes(),
             origins: self.inbox.log.len(),
             gaps: self.inbox.gaps.len(),
             lost: self.inbox.losses.total(),
-            syncs: self.syncs.opened,
-            syncs_failed: self.syncs.failed,
+            syncs: self.syncs.opened_count,
+            syncs_failed: self.syncs.failed_count,
         }
     }
 }
@@ -222,7 +230,7 @@ impl Delivery {
         }
         UserEventMessage::append_extensions(&mut self.encoded, Extensions::new(&self.records));
         self.inbox
-            .deliver_own(cx, history, id, event, &self.encoded);
+            .deliver_local(cx, history, id, event, &self.encoded);
         cx.spread(Queue::Events, &self.encoded);
         Ok(ENTRY_BYTES + self.encoded.len())
     }
@@ -251,14 +259,14 @@ impl Delivery {
             history.quarantine.start(cx.now);
             let is_new = self.inbox.handle_event(cx, history, id, event, message);
             self.inbox.deliver_ready(cx, history);
-            // Other nodes would take an event that has waited here for a recent one.
+            // Do not forward an event that waited in the socket buffer, because receivers would mistake it for a recent event.
             return is_new && self.socket_delay(cx).is_zero();
         }
         let is_new = history.note_anonymous(event);
         if is_new {
             cx.emit(Event::User(event.into()));
             self.inbox.log.append_anonymous(Entry {
-                time: millis(cx),
+                sent_at: now_millis(cx),
                 ltime: event.ltime,
                 message: message.into(),
             });
@@ -266,7 +274,8 @@ impl Delivery {
         is_new
     }
 
-    /// The retained events from a Lamport time on, in no particular order: the anonymous ones, and on request the others too.
+    /// The retained events with a Lamport time of at least `ltime`, in no particular order. Events with an ID are included only
+    /// if `with_identified` is set.
     pub(super) fn events_since(
         &self,
         ltime: u64,
@@ -280,7 +289,7 @@ impl Delivery {
         entries.filter_map(|entry| UserEventMessage::decode(&entry.message).ok())
     }
 
-    /// A hash of the retained anonymous events from a Lamport time on.
+    /// An order-independent hash of the retained anonymous events with a Lamport time of at least `ltime`.
     pub(super) fn anonymous_digest(&self, ltime: u64) -> u32 {
         let hashes = self.events_since(ltime, false).map(|event| {
             let content = [event.name.as_bytes(), event.payload].map(crc32fast::hash);
@@ -293,7 +302,9 @@ impl Delivery {
 /// Joins and leaves.
 impl Delivery {
     pub(super) fn handle_join_started(&mut self, cx: &Context, replay: bool) {
-        self.inbox.horizon.handle_join_started(millis(cx), replay);
+        self.inbox
+            .horizon
+            .handle_join_started(now_millis(cx), replay);
     }
 
     pub(super) const fn handle_joins_ended(&mut self) {
@@ -324,7 +335,7 @@ impl Delivery {
     }
 
     /// Keeps syncing until another member has confirmed this node's events. Call it after every input while the node is leaving.
-    pub(super) fn hand_over(&mut self, cx: &Context, has_failed_members: bool) -> Handover {
+    pub(super) fn drive_handover(&mut self, cx: &Context, has_failed_members: bool) -> Handover {
         let handover = self.handover(cx, has_failed_members);
         self.syncs.set_handover(cx.now, handover.is_in_progress);
         handover
@@ -353,17 +364,17 @@ impl Delivery {
         }
     }
 
-    /// Handles the extension records of another node's push/pull state. Those of a Serf agent are empty.
+    /// Handles the extension records of a push/pull state. The state of a Serf agent has no records.
     pub(super) fn handle_state(&mut self, cx: &mut Context, records: Extensions<'_>) {
         self.inbox.handle_contact(cx);
-        if let Some(peer) = sender(records) {
+        if let Some(peer) = decode_sender(records) {
             let (peer, summary) = ((*peer).into(), Summary::decode(records));
             self.syncs
                 .handle_summary(cx, &mut self.inbox, &peer, &summary, true);
         }
     }
 
-    /// Handles the progress of a sync connection.
+    /// Dispatches an event of a sync connection.
     pub(super) fn handle_sync(
         &mut self,
         cx: &mut Context,
@@ -388,19 +399,19 @@ impl Delivery {
         }
     }
 
-    /// How long the packet that is being handled may have waited, because this node was stalled.
+    /// An upper bound on how long the current packet has waited in the socket buffer while this node was stalled.
     pub(super) fn socket_delay(&self, cx: &Context) -> Duration {
         let stall = self.syncs.last_stall();
-        let stall = stall.filter(|stall| millis(cx) <= stall.end() + BACKLOG_MILLIS);
+        let stall = stall.filter(|stall| now_millis(cx) <= stall.end() + SOCKET_BACKLOG_MILLIS);
         let delay = stall.map_or(0, |stall| stall.end().abs_diff(*stall.start()));
-        // The node may have been idle, and not stalled, for the first interval.
+        // The node may have been merely idle for the first probe interval.
         Duration::from_millis(delay).saturating_sub(cx.gossip.timing().probe_interval)
     }
 
     /// Detects stalls and refreshes the summary in acks. Call it before any input that needs the current time.
     pub(super) fn begin_input(&mut self, cx: &mut Context, history: &History) {
         let is_summary_due = self
-            .summarized_at
+            .summary_encoded_at
             .is_none_or(|at| at + SUMMARY_INTERVAL <= cx.now);
         // All inputs of one event loop iteration have the same time, and share one reading of the clock.
         if self.last_instant.replace(cx.now) != Some(cx.now)
@@ -409,15 +420,17 @@ impl Delivery {
             let suspended = suspended_time().saturating_sub(self.suspended_at_start);
             cx.suspended = cx.suspended.max(suspended);
         }
-        let now = millis(cx);
-        let since = std::mem::replace(&mut self.last_input, now);
-        let limit = STALL_PROBES * cx.gossip.timing().probe_interval;
-        if cx.gossip.present() > 1 && u128::from(now.abs_diff(since)) > limit.as_millis() {
-            self.syncs.handle_stall(cx, since);
+        let now = now_millis(cx);
+        let previous = std::mem::replace(&mut self.last_input, now);
+        let stall_threshold = STALL_PROBE_INTERVALS * cx.gossip.timing().probe_interval;
+        if cx.gossip.present() > 1
+            && u128::from(now.abs_diff(previous)) > stall_threshold.as_millis()
+        {
+            self.syncs.handle_stall(cx, previous);
             self.inbox.restart_gaps(cx);
         }
         if is_summary_due {
-            self.summarized_at = Some(cx.now);
+            self.summary_encoded_at = Some(cx.now);
             let mut records = std::mem::take(&mut self.records);
             records.clear();
             self.encode_summary(cx, history, &mut records);
@@ -442,7 +455,7 @@ impl Delivery {
         if self.inbox.has_backlog() {
             return Some(cx.now);
         }
-        let deadlines = self.inbox.gaps.values().map(|gap| gap.give_up_at);
+        let deadlines = self.inbox.gaps.values().map(|gap| gap.abandon_at);
         deadlines
             .chain(self.syncs.poll_timeout(cx, &self.inbox))
             .chain(self.inbox.losses.poll_timeout())

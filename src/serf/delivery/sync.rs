@@ -1,17 +1,18 @@
-//! Decides when this node syncs and with which member, and runs the exchanges.
+//! Schedules syncs, selects their peers, and drives their connections.
 //!
-//! A sync is one request and one response on a TCP connection. If the responder is behind too, it adds a request of its own, which the
-//! initiator answers on a second connection. One direction of TCP is therefore enough to repair both nodes.
+//! A sync is one request and one response on a TCP connection. If the responder is also behind, it adds its own request, to
+//! which the initiator responds on a second connection. TCP connectivity in one direction is therefore enough to repair both
+//! nodes.
 //!
 //! | trigger | peer |
 //! |---|---|
-//! | a gap outlasts reordering | the member that answered the last probe, then the sender, then random members |
-//! | a summary differs from this node's cursors, with exponential backoff while summaries keep differing | its author |
-//! | a summary asks for a sync, because its author cannot connect | its author |
+//! | a gap outlasts the reorder delay | the member that acked the last probe, then the sender, then random members |
+//! | a summary differs from this node's cursors, with exponential backoff while summaries keep differing | the summary's author |
+//! | a summary requests a sync, because its author cannot open connections | the summary's author |
 //! | a response was truncated | the responder |
-//! | this node leaves, and no member has confirmed its last event | as for a gap |
+//! | this node is leaving, and no member has confirmed its last event | as for a gap |
 //!
-//! A response counts only if it echoes the nonce of a recent request, so a replayed response skips no events.
+//! A response is applied only if it echoes the nonce of an outstanding request, so a replayed response cannot skip events.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -20,8 +21,8 @@ use std::time::{Duration, Instant};
 use log::debug;
 
 use super::exchange::{self, BATCH_BYTES_MAX};
-use super::gap::{Gap, WAIT_MAX, WITNESSES};
-use super::horizon::millis;
+use super::gap::{GAP_TIMEOUT, Gap, NACK_QUORUM};
+use super::horizon::now_millis;
 use super::inbox::{Inbox, reorder_delay};
 use super::log::Millis;
 use super::wire::{EventId, Request, Summary, SyncMessage};
@@ -29,86 +30,87 @@ use crate::model::{NodeName, StreamId};
 use crate::serf::context::Context;
 use crate::serf::history::{Evidence, History};
 
-/// Most connections in progress. A second one is opened only if the first is overdue (a hedged request).
+/// Maximum number of concurrent connections. A further connection is opened only if the latest is overdue (a hedged request).
 const ATTEMPTS_MAX: usize = 3;
-/// Most requests that wait for a response.
+/// Maximum number of outstanding requests.
 const NONCES_MAX: usize = 32;
-/// The size of a response starts here, doubles after a quick sync and is halved after a slow one.
+/// The initial size limit for responses. It doubles after a fast sync and is halved after a slow sync, which adapts it to the
+/// link.
 const BATCH_BYTES_INITIAL: usize = 32 * 1024;
 const BATCH_BYTES_MIN: usize = 4 * 1024;
 
 /// A connection that this node has opened.
 #[derive(Debug)]
-struct Attempt {
+struct SyncAttempt {
     stream: StreamId,
     peer: NodeName,
     started: Instant,
-    /// The peer's request, if the connection is to answer one.
-    answers: Option<Request>,
-    /// Whether a request in the reply leads to another connection.
+    /// The peer's request, if the purpose of this connection is to respond to it.
+    peer_request: Option<Request>,
+    /// Whether a request in the reply may lead to another connection. This keeps two nodes from syncing back and forth without
+    /// progress.
     may_continue: bool,
     /// This node's last event when the request was written.
-    own_last: Option<EventId>,
+    last_local_event: Option<EventId>,
 }
 
-/// The syncs of this node.
+/// The sync connections of this node, and the state that triggers new ones.
 #[derive(Debug)]
-pub(super) struct Syncs {
-    attempts: Vec<Attempt>,
-    /// The nonces of the requests that wait for a response, and when they were sent.
+pub(super) struct SyncScheduler {
+    attempts: Vec<SyncAttempt>,
+    /// The nonce and send time of each outstanding request.
     nonces: VecDeque<(u64, Instant)>,
-    /// The author of the last summary. It is known to be reachable, and changes with every probe.
+    /// The author of the last summary, and the first choice for repairs: it was just reachable, and changes with every probe.
     last_peer: Option<NodeName>,
     /// The member to sync with as soon as possible.
-    requested: Option<NodeName>,
+    next_peer: Option<NodeName>,
     /// When a differing summary last triggered a sync, and the backoff until the next time.
-    compared: Option<(Instant, Duration)>,
-    /// Duration of the last sync.
-    duration: Duration,
+    digest_backoff: Option<(Instant, Duration)>,
+    last_round_trip: Duration,
     batch_bytes: usize,
     /// Whether the last attempt has failed, and no response has arrived since.
-    is_blocked: bool,
+    cannot_connect: bool,
     /// The last period during which this node did not run.
     stall: Option<RangeInclusive<Millis>>,
-    /// The last event of this node that another member is known to have passed.
+    /// The latest event of this node that another member is known to have received.
     confirmed: Option<EventId>,
-    /// While this node leaves: the retries of the sync that hands over its events.
+    /// The retry state of the handover sync while this node is leaving. It reuses the backoff and peer rotation of a gap.
     handover: Option<Gap>,
-    /// Number of syncs that this node has opened, and of those that failed.
-    pub(super) opened: u64,
-    pub(super) failed: u64,
+    /// Number of syncs that this node has opened.
+    pub(super) opened_count: u64,
+    pub(super) failed_count: u64,
 }
 
-/// This node's last event.
-fn own_last(inbox: &Inbox) -> Option<EventId> {
-    let origin = inbox.own?;
+fn last_local_event(inbox: &Inbox) -> Option<EventId> {
+    let origin = inbox.local_origin?;
     let seq = inbox.log.cursor(origin)?;
     Some(EventId { origin, seq })
 }
 
 /// Scheduling.
-impl Syncs {
+impl SyncScheduler {
     pub(super) const fn new() -> Self {
         Self {
             attempts: Vec::new(),
             nonces: VecDeque::new(),
             last_peer: None,
-            requested: None,
-            compared: None,
-            duration: Duration::ZERO,
+            next_peer: None,
+            digest_backoff: None,
+            last_round_trip: Duration::ZERO,
             batch_bytes: BATCH_BYTES_INITIAL,
-            is_blocked: false,
+            cannot_connect: false,
             stall: None,
             confirmed: None,
             handover: None,
-            opened: 0,
-            failed: 0,
+            opened_count: 0,
+            failed_count: 0,
         }
     }
 
-    /// Whether other nodes should open a sync with this one: it cannot connect, or needs a nonce to verify its Lamport floors.
+    /// Whether peers should open a sync with this node. That is the case if this node cannot open connections, or if its cluster
+    /// is encrypted and no nonce exchange has verified its Lamport floors yet.
     pub(super) fn wants_sync(&self, cx: &Context, history: &History) -> bool {
-        self.is_blocked || cx.gossip.keyring().is_some() && !history.is_verified()
+        self.cannot_connect || cx.gossip.keyring().is_some() && !history.is_verified()
     }
 
     /// Whether any serfling node has ever sent this node a summary.
@@ -116,7 +118,8 @@ impl Syncs {
         self.last_peer.is_some()
     }
 
-    /// Handles the summary of a member. That of a push/pull is exempt from the backoff, since push/pulls follow joins and partitions.
+    /// Compares a member's summary with the local cursors, and schedules a sync if they differ. A summary in a push/pull is
+    /// exempt from the backoff, because push/pulls follow joins and healed partitions.
     pub(super) fn handle_summary(
         &mut self,
         cx: &mut Context,
@@ -127,17 +130,17 @@ impl Syncs {
     ) {
         self.last_peer = Some(peer.clone());
         for head in &summary.heads {
-            if inbox.note_head(cx, *head) {
-                inbox.update(cx, head.origin);
+            if inbox.record_head(cx, *head) {
+                inbox.update_state(cx, head.origin);
             }
         }
         let timing = cx.gossip.timing();
-        let listed = summary.heads.iter().map(|head| head.origin);
+        let listed_origins = summary.heads.iter().map(|head| head.origin);
         let is_due = self
-            .compared
+            .digest_backoff
             .is_none_or(|(at, backoff)| at + backoff <= cx.now);
-        let is_digest_equal = inbox.log.digest(listed) == summary.digest;
-        if let Some(last) = own_last(inbox) {
+        let is_digest_equal = inbox.log.digest(listed_origins) == summary.digest;
+        if let Some(last) = last_local_event(inbox) {
             match summary.heads.iter().find(|head| head.origin == last.origin) {
                 Some(head) => self.confirm(*head),
                 None if is_digest_equal => self.confirm(last),
@@ -145,24 +148,25 @@ impl Syncs {
             }
         }
         if is_digest_equal {
-            self.compared = None;
+            self.digest_backoff = None;
         } else if is_due || is_push_pull {
             let backoff = self
-                .compared
+                .digest_backoff
                 .map_or(timing.probe_interval, |(_, backoff)| 2 * backoff);
-            self.compared = Some((cx.now, backoff.min(timing.push_pull_interval)));
-            self.requested = Some(peer.clone());
+            self.digest_backoff = Some((cx.now, backoff.min(timing.push_pull_interval)));
+            self.next_peer = Some(peer.clone());
         }
         if summary.wants_sync {
-            self.requested = Some(peer.clone());
+            self.next_peer = Some(peer.clone());
         }
     }
 
-    /// Handles that this node has not run for some time. The ages in responses that have waited meanwhile are wrong.
-    pub(super) fn handle_stall(&mut self, cx: &Context, since: Millis) {
-        self.stall = Some(since..=millis(cx));
+    /// Records that this node was stalled from `started_at` until now. Outstanding requests are invalidated, because the ages in
+    /// their responses are out of date.
+    pub(super) fn handle_stall(&mut self, cx: &Context, started_at: Millis) {
+        self.stall = Some(started_at..=now_millis(cx));
         self.nonces.clear();
-        self.compared = None;
+        self.digest_backoff = None;
     }
 
     pub(super) const fn last_stall(&self) -> Option<&RangeInclusive<Millis>> {
@@ -172,13 +176,13 @@ impl Syncs {
     /// Starts or stops syncing until a member has all events of this node.
     pub(super) fn set_handover(&mut self, now: Instant, is_active: bool) {
         if is_active != self.handover.is_some() {
-            self.handover = is_active.then(|| Gap::new(now, Duration::ZERO, WAIT_MAX));
+            self.handover = is_active.then(|| Gap::new(now, Duration::ZERO, GAP_TIMEOUT));
         }
     }
 
     /// Number of this node's last events that no other member is known to have.
     pub(super) fn unconfirmed_events(&self, inbox: &Inbox) -> u64 {
-        own_last(inbox).map_or(0, |last| {
+        last_local_event(inbox).map_or(0, |last| {
             let confirmed = self.confirmed.filter(|id| id.origin == last.origin);
             last.seq.saturating_sub(confirmed.map_or(0, |id| id.seq))
         })
@@ -200,23 +204,27 @@ impl Syncs {
             .values()
             .chain(&self.handover)
             .map(|gap| gap.retry_at);
-        let due = retries
-            .chain(self.requested.as_ref().map(|_| cx.now))
+        let deadline = retries
+            .chain(self.next_peer.as_ref().map(|_| cx.now))
             .min()?;
-        let patience = 2 * (cx.gossip.timing().probe_interval + self.duration);
+        let hedge_delay = 2 * (cx.gossip.timing().probe_interval + self.last_round_trip);
         match self.attempts.last() {
-            None => Some(due),
+            None => Some(deadline),
             Some(_) if self.attempts.len() >= ATTEMPTS_MAX => None,
-            Some(attempt) => Some(due.max(attempt.started + patience)),
+            Some(attempt) => Some(deadline.max(attempt.started + hedge_delay)),
         }
     }
 
     /// Opens a sync if one is due.
     pub(super) fn handle_timeout(&mut self, cx: &mut Context, inbox: &mut Inbox) {
-        if inbox.has_backlog() || self.poll_timeout(cx, inbox).is_none_or(|due| due > cx.now) {
+        if inbox.has_backlog()
+            || self
+                .poll_timeout(cx, inbox)
+                .is_none_or(|deadline| deadline > cx.now)
+        {
             return;
         }
-        let peer = self.requested.take().or_else(|| {
+        let peer = self.next_peer.take().or_else(|| {
             let gaps = inbox.gaps.iter();
             match gaps.min_by_key(|(_, gap)| gap.retry_at) {
                 Some((id, gap)) => {
@@ -231,58 +239,61 @@ impl Syncs {
             gap.back_off(cx.now, delay);
         }
         if let Some(peer) = peer {
-            self.open(cx, peer, None);
+            self.open_connection(cx, peer, None);
         }
     }
 
-    /// Chooses the member to ask about a gap, preferring those that have not been asked yet.
+    /// Chooses the peer for repairing a gap, preferring peers that have not sent a NACK.
     fn choose_peer(
         &self,
         cx: &mut Context,
         gap: &Gap,
         sender: Option<&NodeName>,
     ) -> Option<NodeName> {
-        let random = cx.gossip.pick_serfling_members(WITNESSES);
-        let random = random.iter().map(|node| &node.name);
+        let random_peers = cx.gossip.pick_serfling_members(NACK_QUORUM);
+        let random_peers = random_peers.iter().map(|node| &node.name);
         let preferred = self.last_peer.iter().chain(sender);
         let preferred =
             preferred.filter(|name| ***name != *cx.config.name && cx.gossip.is_serfling(name));
-        let unasked = preferred
-            .chain(random.clone())
-            .filter(|name| !gap.is_lacking(name));
-        let unasked: Vec<_> = unasked.collect();
+        let untried = preferred
+            .chain(random_peers.clone())
+            .filter(|name| !gap.has_nack_from(name));
+        let untried: Vec<_> = untried.collect();
         let choice = gap
-            .failures
-            .checked_rem(unasked.len())
-            .and_then(|index| unasked.get(index));
-        choice.copied().or_else(|| random.clone().next()).cloned()
+            .failure_count
+            .checked_rem(untried.len())
+            .and_then(|index| untried.get(index));
+        choice
+            .copied()
+            .or_else(|| random_peers.clone().next())
+            .cloned()
     }
 
-    fn open(&mut self, cx: &mut Context, peer: NodeName, answers: Option<Request>) {
+    fn open_connection(&mut self, cx: &mut Context, peer: NodeName, peer_request: Option<Request>) {
         let Some(node) = cx.gossip.living(&peer) else {
             return;
         };
-        self.opened += 1;
-        self.attempts.push(Attempt {
+        self.opened_count += 1;
+        self.attempts.push(SyncAttempt {
             stream: cx.gossip.open_request(cx.now, node.socket_addr()),
             peer,
             started: cx.now,
-            answers,
+            peer_request,
             may_continue: true,
-            own_last: None,
+            last_local_event: None,
         });
     }
 }
 
 /// Exchanges.
-impl Syncs {
+impl SyncScheduler {
     fn new_request(&mut self, cx: &mut Context, inbox: &Inbox) -> Request {
-        let margin = reorder_delay(cx) + 2 * self.duration;
-        // Offers and framing share the message with the events.
+        let margin = reorder_delay(cx) + 2 * self.last_round_trip;
+        // Leave most of the message size limit for offers and framing.
         let bytes_max = self
             .batch_bytes
             .min(cx.gossip.memory().stream_message_bytes() / 4);
-        let request = exchange::request(cx, inbox, margin, bytes_max);
+        let request = exchange::build_request(cx, inbox, margin, bytes_max);
         if self.nonces.len() == NONCES_MAX {
             self.nonces.pop_front();
         }
@@ -290,7 +301,8 @@ impl Syncs {
         request
     }
 
-    /// Writes the message of a connection that this node has opened. It is encoded only now, because it contains ages.
+    /// Sends the request on an outgoing connection. The message contains ages, so it is not encoded until the connection is
+    /// established.
     pub(super) fn handle_connected(
         &mut self,
         cx: &mut Context,
@@ -306,13 +318,14 @@ impl Syncs {
         else {
             return;
         };
-        let response = attempt.answers.take();
-        let response = response
-            .map(|request| exchange::respond(cx, inbox, history, &request, self.stall.as_ref()));
+        let response = attempt.peer_request.take();
+        let response = response.map(|request| {
+            exchange::build_response(cx, inbox, history, &request, self.stall.as_ref())
+        });
         attempt.may_continue = response
             .as_ref()
             .is_none_or(|response| response.is_truncated);
-        attempt.own_last = own_last(inbox);
+        attempt.last_local_event = last_local_event(inbox);
         let message = SyncMessage {
             from: cx.config.name.as_str().into(),
             to: (*attempt.peer).into(),
@@ -323,7 +336,7 @@ impl Syncs {
         cx.gossip.write_request(cx.now, stream, &message);
     }
 
-    /// Answers the message of a connection that another node has opened.
+    /// Responds to the message on an incoming connection.
     pub(super) fn handle_request(
         &mut self,
         cx: &mut Context,
@@ -344,7 +357,7 @@ impl Syncs {
                 .refuse_request(cx.now, stream, "the event sync is for another node");
         }
         if self.handle_response(cx, inbox, history, &message) {
-            // The events of that response have to be delivered before this node can tell what it still needs.
+            // Deliver the events first, so that the reply does not request them again.
             inbox.deliver_ready(cx, history);
         }
         let is_behind = message
@@ -358,14 +371,15 @@ impl Syncs {
             from: cx.config.name.as_str().into(),
             to: message.from,
             request,
-            response: response
-                .map(|request| exchange::respond(cx, inbox, history, request, self.stall.as_ref())),
+            response: response.map(|request| {
+                exchange::build_response(cx, inbox, history, request, self.stall.as_ref())
+            }),
         };
         let reply = reply.encode();
         cx.gossip.write_request(cx.now, stream, &reply);
     }
 
-    /// Handles the end of a connection that this node has opened. `reply` is `None` if it has failed.
+    /// Handles the reply on an outgoing connection. `reply` is `None` if the connection failed.
     pub(super) fn handle_reply(
         &mut self,
         cx: &mut Context,
@@ -383,41 +397,42 @@ impl Syncs {
         };
         let attempt = self.attempts.remove(index);
         let reply = reply.and_then(SyncMessage::decode);
-        let Some(reply) = reply.filter(|reply| *reply.from == *attempt.peer && self.expects(reply))
+        let Some(reply) =
+            reply.filter(|reply| *reply.from == *attempt.peer && self.has_expected_nonce(reply))
         else {
             debug!("serf: Event sync with {} failed", attempt.peer);
-            self.failed += 1;
-            self.is_blocked = true;
+            self.failed_count += 1;
+            self.cannot_connect = true;
             for gap in inbox.gaps.values_mut().chain(&mut self.handover) {
-                gap.failures += 1;
+                gap.failure_count += 1;
             }
             return;
         };
         let has_progress = self.handle_response(cx, inbox, history, &reply);
         if has_progress && reply.response.is_some_and(|response| response.is_truncated) {
-            self.requested = Some(attempt.peer.clone());
+            self.next_peer = Some(attempt.peer.clone());
         }
-        // A peer that adds no request is not behind.
-        let has_passed = |last: &EventId| {
+        // A peer that sends no request of its own has all events of this node.
+        let peer_has_event = |last: &EventId| {
             let request = reply.request.as_ref();
             request.is_none_or(|request| request.cursor(last.origin) >= Some(last.seq))
         };
-        if let Some(last) = attempt.own_last.filter(has_passed) {
+        if let Some(last) = attempt.last_local_event.filter(peer_has_event) {
             self.confirm(last);
         }
         if attempt.may_continue && reply.request.is_some() {
-            self.open(cx, attempt.peer, reply.request);
+            self.open_connection(cx, attempt.peer, reply.request);
         }
     }
 
-    fn expects(&self, message: &SyncMessage<'_>) -> bool {
+    fn has_expected_nonce(&self, message: &SyncMessage<'_>) -> bool {
         let nonce = message.response.as_ref().map(|response| response.nonce);
         self.nonces
             .iter()
             .any(|(expected, _)| Some(*expected) == nonce)
     }
 
-    /// Applies the response in a message, if it answers a request of this node. Returns whether it has brought deliverable events.
+    /// Applies the response in a message if it echoes an outstanding nonce. Returns whether it contained deliverable events.
     fn handle_response(
         &mut self,
         cx: &mut Context,
@@ -432,13 +447,16 @@ impl Syncs {
             .nonces
             .iter()
             .position(|(nonce, _)| *nonce == response.nonce);
-        let Some((_, asked_at)) = index.and_then(|index| self.nonces.remove(index)) else {
+        let Some((_, requested_at)) = index.and_then(|index| self.nonces.remove(index)) else {
             return false;
         };
-        self.is_blocked = false;
-        self.duration = cx.now.saturating_duration_since(asked_at).min(WAIT_MAX);
-        let is_quick = self.duration < cx.gossip.timing().probe_interval;
-        let batch_bytes = if is_quick {
+        self.cannot_connect = false;
+        self.last_round_trip = cx
+            .now
+            .saturating_duration_since(requested_at)
+            .min(GAP_TIMEOUT);
+        let is_fast = self.last_round_trip < cx.gossip.timing().probe_interval;
+        let batch_bytes = if is_fast {
             2 * self.batch_bytes
         } else {
             self.batch_bytes / 2
@@ -446,6 +464,6 @@ impl Syncs {
         self.batch_bytes = batch_bytes.clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX);
         history.handle_floors(cx.now, &response.floors, Evidence::Verified);
         inbox.handle_contact(cx);
-        exchange::apply(cx, inbox, history, (&message.from, asked_at), response)
+        exchange::apply_response(cx, inbox, history, (&message.from, requested_at), response)
     }
 }

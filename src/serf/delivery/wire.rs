@@ -15,13 +15,13 @@ use crate::util::msgpack::frame::split_text;
 
 /// Higher sequence numbers are invalid, which rules out overflow.
 pub(super) const SEQ_MAX: u64 = u64::MAX / 2;
-/// Most heads in a summary.
+/// Maximum number of heads in a summary.
 pub(super) const HEADS_MAX: usize = 8;
-/// Most origins that a node tracks, whatever the size of its cluster.
+/// Maximum number of origins that a node tracks, regardless of the cluster size.
 pub(super) const ORIGINS_MAX: usize = 8192;
-/// Most events in a response.
+/// Maximum number of events in a response.
 pub(super) const EVENTS_MAX: usize = 2048;
-/// Most items in a sync message: cursors, offers, events and headers.
+/// Maximum number of items in a sync message: cursors, offers, events and headers.
 const ITEMS_MAX: usize = 2 * ORIGINS_MAX + EVENTS_MAX + 64;
 
 /// Identifies an event: its origin, and its position among the origin's events, counted from 1.
@@ -54,8 +54,8 @@ pub(in crate::serf) fn push_sender(records: &mut Vec<u8>, name: &str) {
     push_record(records, RecordType::Sender, &lossless::to_bytes(name));
 }
 
-/// The node name in the records of an event, a state or a challenge response.
-pub(in crate::serf) fn sender(records: Extensions<'_>) -> Option<Cow<'_, str>> {
+/// Decodes the node name in the records of an event, a state or a challenge response.
+pub(in crate::serf) fn decode_sender(records: Extensions<'_>) -> Option<Cow<'_, str>> {
     records.get(RecordType::Sender).map(lossless::from_bytes)
 }
 
@@ -66,7 +66,7 @@ pub(super) struct Summary {
     pub(super) heads: Vec<EventId>,
     /// A hash of all other cursors; 0 if there are none.
     pub(super) digest: u32,
-    /// The node needs a sync, but its last attempt to open one has failed.
+    /// Whether the author requests that the receiver open a sync.
     pub(super) wants_sync: bool,
 }
 
@@ -95,11 +95,11 @@ impl Summary {
     }
 }
 
-/// Asks for the events beyond the requester's cursors.
+/// A request for the events beyond the requester's cursors.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Request {
     pub(super) nonce: u64,
-    /// For origins without a cursor, older events are not wanted. In milliseconds.
+    /// The maximum age of events from origins without a cursor, in milliseconds.
     pub(super) max_age: u64,
     /// The response stops adding events at this size.
     pub(super) bytes_max: u64,
@@ -114,7 +114,8 @@ impl Request {
     }
 }
 
-/// What the responder has of an origin for which it is ahead of the requester.
+/// The range of events that the responder can supply for one origin. There is an offer for each origin at which the responder is
+/// ahead.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Offer<'a> {
     pub(super) origin: OriginId,
@@ -122,15 +123,15 @@ pub(super) struct Offer<'a> {
     pub(super) last: u64,
     /// The first event that the responder retains.
     pub(super) first_retained: u64,
-    /// The event before the first one that is offered.
+    /// The sequence number before the first offered event. A requester without a cursor starts here if that event is stale.
     pub(super) base: u64,
-    /// The age of that event in milliseconds, or a lower bound of it.
+    /// A lower bound on the age of event `base`, in milliseconds.
     pub(super) base_age: u64,
     /// The sender's name. It is empty if the requester has a cursor.
     pub(super) name: Cow<'a, str>,
 }
 
-/// Answers a [`Request`].
+/// The response to a [`Request`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Response<'a> {
     pub(super) nonce: u64,
@@ -142,7 +143,7 @@ pub(super) struct Response<'a> {
     pub(super) events: Vec<(u64, &'a [u8])>,
 }
 
-/// What one end of a sync connection sends.
+/// The single message that each end of a sync connection sends.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct SyncMessage<'a> {
     pub(super) from: Cow<'a, str>,
@@ -164,21 +165,22 @@ mod item {
     pub(super) const RECENT_QUERY: u8 = 8;
 }
 
-/// Writes items: a type byte and a MessagePack string, which holds numbers and then, optionally, a string.
+/// Writes items. An item is a type byte followed by a MessagePack string, which contains integers and optionally a nested
+/// string.
 struct ItemWriter {
     out: Vec<u8>,
     value: Vec<u8>,
 }
 
 impl ItemWriter {
-    fn push(&mut self, kind: u8, numbers: &[u64], text: Option<&[u8]>) {
+    fn push(&mut self, kind: u8, numbers: &[u64], string: Option<&[u8]>) {
         self.value.clear();
         let mut value = RawWriter(&mut self.value);
         for number in numbers {
             value.uint(*number);
         }
-        if let Some(text) = text {
-            value.bytes(text);
+        if let Some(string) = string {
+            value.bytes(string);
         }
         self.out.push(kind);
         RawWriter(&mut self.out).bytes(&self.value);
@@ -186,7 +188,7 @@ impl ItemWriter {
 }
 
 /// Reads `N` numbers and the string after them.
-fn numbers_and_text<const N: usize>(mut value: &[u8]) -> Option<([u64; N], &[u8])> {
+fn read_numbers_and_string<const N: usize>(mut value: &[u8]) -> Option<([u64; N], &[u8])> {
     let mut numbers = [0; N];
     for number in &mut numbers {
         *number = read_int(&mut value).ok()?;
@@ -194,7 +196,7 @@ fn numbers_and_text<const N: usize>(mut value: &[u8]) -> Option<([u64; N], &[u8]
     Some((numbers, split_text(value)?.0))
 }
 
-fn node_name(bytes: &[u8]) -> Option<Cow<'_, str>> {
+fn decode_node_name(bytes: &[u8]) -> Option<Cow<'_, str>> {
     (bytes.len() <= NAME_BYTES_MAX).then(|| lossless::from_bytes(bytes))
 }
 
@@ -251,15 +253,15 @@ impl<'a> SyncMessage<'a> {
             };
             let value;
             (value, bytes) = split_text(rest)?;
-            message.add(*kind, value)?;
+            message.decode_item(*kind, value)?;
         }
         None
     }
 
-    fn add(&mut self, kind: u8, value: &'a [u8]) -> Option<()> {
+    fn decode_item(&mut self, kind: u8, value: &'a [u8]) -> Option<()> {
         match kind {
-            item::FROM => self.from = node_name(split_text(value)?.0)?,
-            item::TO => self.to = node_name(split_text(value)?.0)?,
+            item::FROM => self.from = decode_node_name(split_text(value)?.0)?,
+            item::TO => self.to = decode_node_name(split_text(value)?.0)?,
             item::REQUEST => {
                 let [nonce, max_age, bytes_max] = read_numbers(value)?;
                 self.request = Some(Request {
@@ -295,7 +297,7 @@ impl<'a> SyncMessage<'a> {
             }
             item::OFFER => {
                 let ([origin, last, first_retained, base, base_age], name) =
-                    numbers_and_text(value)?;
+                    read_numbers_and_string(value)?;
                 let is_valid = base <= last && last <= SEQ_MAX && first_retained <= base + 1;
                 let offer = Offer {
                     origin,
@@ -303,12 +305,12 @@ impl<'a> SyncMessage<'a> {
                     first_retained,
                     base,
                     base_age,
-                    name: node_name(name).filter(|_| is_valid)?,
+                    name: decode_node_name(name).filter(|_| is_valid)?,
                 };
                 self.response.as_mut()?.offers.push(offer);
             }
             item::EVENT => {
-                let ([age], event) = numbers_and_text(value)?;
+                let ([age], event) = read_numbers_and_string(value)?;
                 let events = &mut self.response.as_mut()?.events;
                 (events.len() < EVENTS_MAX).then(|| events.push((age, event)))?;
             }

@@ -5,10 +5,10 @@
 //! ```text
 //! alive: NAME IP:PORT      not-alive: NAME
 //! clock: N                 event-clock: N      query-clock: N
-//! #event-time: N           and #query-time: N, if the clock has passed more than the last one received
+//! #event-time: N           and #query-time: N, if a witnessed time exceeds that of the last message
 //! #cursor: ID N TIME NAME  the last event of an origin that was delivered, and when it was sent (Unix seconds)
 //! #horizon: TIME           events from before this time are stale (Unix milliseconds)
-//! #cursor-clock: N         the cursors are up to date with this event-clock; a higher one means that Serf has run since
+//! #cursor-clock: N         the event-clock for which the cursors are valid; a higher event-clock means that Serf has run since
 //! #unhandled: N C H NAME PAYLOAD
 //!                          a user event that was queued for handlers at shutdown: Lamport time, coalesce flag (0 or 1), IDs of
 //!                          the handlers that have started (comma-separated), and the name and payload in base64
@@ -38,24 +38,25 @@ const LINE_BYTES_MAX: usize = 4096;
 /// The limit for a line with an event, which can be as large as a packet before it is encoded.
 const EVENT_LINE_BYTES_MAX: usize = 2 * PACKET_BYTES_MAX;
 /// The key of a line with an [`UnhandledEvent`].
-const UNHANDLED: &str = "#unhandled";
+const UNHANDLED_KEY: &str = "#unhandled";
 /// Marks a startup.
-pub(super) const RUN: &str = "#run";
+pub(super) const START_MARKER: &str = "#run";
 /// Marks a clean shutdown.
-pub(super) const END: &str = "#end";
+pub(super) const SHUTDOWN_MARKER: &str = "#end";
 
 impl LastRun {
-    /// Derives the result from the last marker in a file.
-    pub(super) fn of(content: &[u8]) -> Self {
+    /// Determines how the last run ended from the last marker in the file. Lines after a shutdown marker were written by a Serf
+    /// agent.
+    pub(super) fn from_markers(content: &[u8]) -> Self {
         let mut lines = content.rsplit(|byte| *byte == b'\n');
         let mut last = lines.by_ref().skip_while(|line| line.is_empty());
-        if last.next() == Some(END.as_bytes()) {
+        if last.next() == Some(SHUTDOWN_MARKER.as_bytes()) {
             return Self::Ended;
         }
-        let marks = [RUN.as_bytes(), END.as_bytes()];
+        let markers = [START_MARKER.as_bytes(), SHUTDOWN_MARKER.as_bytes()];
         let mut lines = content.rsplit(|byte| *byte == b'\n');
-        match lines.find(|line| marks.contains(line)) {
-            Some(mark) if mark == RUN.as_bytes() => Self::Killed,
+        match lines.find(|line| markers.contains(line)) {
+            Some(marker) if marker == START_MARKER.as_bytes() => Self::Killed,
             _ => Self::Unknown,
         }
     }
@@ -64,7 +65,7 @@ impl LastRun {
 /// Whether a node that left joins its old cluster again when it restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AfterLeave {
-    /// The node stays alone until it is told to join.
+    /// The node does not rejoin until it is explicitly joined.
     StayAway,
     /// The node rejoins the members in its snapshot.
     Rejoin,
@@ -80,20 +81,20 @@ pub struct Clocks {
     /// Last time of a received query.
     pub query: u64,
     /// The highest event time that the node has witnessed, even if it never received that event.
-    pub event_passed: u64,
-    /// The last time that the query clock has passed, even if no query with that time was received.
-    pub query_passed: u64,
+    pub event_witnessed: u64,
+    /// The highest query time that the node has witnessed, even if it never received that query.
+    pub query_witnessed: u64,
 }
 
 impl Clocks {
-    /// The times, each with the key of its line.
-    pub(super) fn by_key(&mut self) -> [(&'static str, &mut u64); 5] {
+    /// Pairs each field with the key of its line.
+    pub(super) fn fields_by_key(&mut self) -> [(&'static str, &mut u64); 5] {
         [
             ("clock", &mut self.member),
             ("event-clock", &mut self.event),
             ("query-clock", &mut self.query),
-            ("#event-time", &mut self.event_passed),
-            ("#query-time", &mut self.query_passed),
+            ("#event-time", &mut self.event_witnessed),
+            ("#query-time", &mut self.query_witnessed),
         ]
     }
 }
@@ -126,7 +127,7 @@ impl UnhandledEvent {
         // Writing to a `String` cannot fail.
         let _ = writeln!(
             out,
-            "{UNHANDLED}: {} {} {} {} {}",
+            "{UNHANDLED_KEY}: {} {} {} {} {}",
             event.ltime,
             u8::from(event.coalesce),
             started.join(","),
@@ -180,12 +181,12 @@ impl Recovered {
     /// Parses a file. Also returns whether the file must be rewritten, because it has malformed or obsolete lines.
     pub(super) fn parse(content: &[u8], after_leave: AfterLeave) -> (Self, bool) {
         let mut state = Self::default();
-        let (mut malformed, mut saved_events) = (0, 0);
+        let (mut malformed_count, mut saved_count) = (0, 0);
         for line in content.split_inclusive(|byte| *byte == b'\n') {
             // After a power failure, the file can contain megabytes of zeros.
-            let zeros = line.iter().take_while(|byte| **byte == 0).count();
-            let (_, line) = line.split_at(zeros);
-            let is_event = line.starts_with(UNHANDLED.as_bytes());
+            let zero_count = line.iter().take_while(|byte| **byte == 0).count();
+            let (_, line) = line.split_at(zero_count);
+            let is_event = line.starts_with(UNHANDLED_KEY.as_bytes());
             let bytes_max = if is_event {
                 EVENT_LINE_BYTES_MAX
             } else {
@@ -194,9 +195,9 @@ impl Recovered {
             let is_valid = line.len() <= bytes_max
                 && line
                     .strip_suffix(b"\n")
-                    .is_some_and(|line| state.apply(&lossless::from_bytes(line), after_leave));
-            malformed += usize::from(!is_valid || zeros > 0);
-            saved_events += usize::from(is_event);
+                    .is_some_and(|line| state.apply_line(&lossless::from_bytes(line), after_leave));
+            malformed_count += usize::from(!is_valid || zero_count > 0);
+            saved_count += usize::from(is_event);
         }
         // One of the entries is the local node.
         if state.alive.len() > 1 {
@@ -209,16 +210,19 @@ impl Recovered {
             state.unhandled.clear();
             state.horizon = None;
         }
-        if malformed > 0 {
-            warn!("serf: Ignoring {malformed} malformed lines in the snapshot");
+        if malformed_count > 0 {
+            warn!("serf: Ignoring {malformed_count} malformed lines in the snapshot");
         }
-        let discarded = saved_events - state.unhandled.len();
-        if discarded > 0 {
+        let discarded_count = saved_count - state.unhandled.len();
+        if discarded_count > 0 {
             warn!(
-                "serf: Lost {discarded} events that the snapshot had saved for handlers: the node has left, a Serf agent has used the file, or the file is damaged"
+                "serf: Lost {discarded_count} events that the snapshot had saved for handlers: the node has left, a Serf agent has used the file, or the file is damaged"
             );
         }
-        (state, malformed > 0 || is_outdated || discarded > 0)
+        (
+            state,
+            malformed_count > 0 || is_outdated || discarded_count > 0,
+        )
     }
 
     /// Whether there is any state that only holds for the event clock in `cursor_clock`.
@@ -234,7 +238,7 @@ impl Recovered {
     }
 
     /// Applies a line of a file. Returns whether it is valid.
-    pub(super) fn apply(&mut self, line: &str, after_leave: AfterLeave) -> bool {
+    pub(super) fn apply_line(&mut self, line: &str, after_leave: AfterLeave) -> bool {
         let (key, value) = line.split_once(": ").unwrap_or((line, ""));
         match key {
             "alive" | "#failed" => return self.apply_node(value, key == "alive"),
@@ -251,7 +255,7 @@ impl Recovered {
                 };
             }
             "leave" | "coordinate" => {}
-            UNHANDLED => {
+            UNHANDLED_KEY => {
                 let event = UnhandledEvent::parse(value);
                 return event.map(|event| self.unhandled.push(event)).is_some();
             }
@@ -264,7 +268,7 @@ impl Recovered {
             }
             "#horizon" => return value.parse().map(|time| self.horizon = Some(time)).is_ok(),
             _ => {
-                let mut clocks = self.clocks.by_key().into_iter();
+                let mut clocks = self.clocks.fields_by_key().into_iter();
                 return match clocks.find(|(name, _)| *name == key) {
                     // Older lines can follow if the machine failed while the file was replaced in place.
                     Some((_, time)) => value
@@ -289,7 +293,7 @@ impl Recovered {
         if self
             .cursors
             .get(&origin)
-            .is_none_or(|known| known.seq <= cursor.seq)
+            .is_none_or(|saved| saved.seq <= cursor.seq)
         {
             self.cursors.insert(origin, cursor);
         }
@@ -297,13 +301,13 @@ impl Recovered {
     }
 
     /// Splits at the last space, because names can contain spaces but addresses cannot.
-    fn apply_node(&mut self, value: &str, alive: bool) -> bool {
+    fn apply_node(&mut self, value: &str, is_alive: bool) -> bool {
         let node = value.rsplit_once(' ');
         let node = node.filter(|(name, _)| !name.contains('\0'));
         let Some((name, Ok(addr))) = node.map(|(name, addr)| (name, addr.parse())) else {
             return false;
         };
-        let (to, from) = if alive {
+        let (to, from) = if is_alive {
             (&mut self.alive, &mut self.failed)
         } else {
             (&mut self.failed, &mut self.alive)

@@ -1,0 +1,97 @@
+//! The state of a handler process, from its start until its output is closed.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Instant;
+
+use crate::model::Event;
+use crate::reactor::ChildError;
+
+/// Maximum number of concurrent runs of one command, for queries with different names.
+pub(super) const CONCURRENT_QUERIES_MAX: usize = 8;
+/// Only this many bytes at the end of a command's output are kept (Serf's `maxBufSize`).
+pub(super) const OUTPUT_BYTES_MAX: usize = 8 * 1024;
+
+/// A command that is running or has left background jobs behind.
+#[derive(Debug)]
+pub(super) struct Job {
+    pub(super) command: Arc<str>,
+    /// `None` once the result has been reported. Further output is discarded.
+    pub(super) run: Option<Run>,
+}
+
+/// One execution of a command, until its result has been reported.
+#[derive(Debug)]
+pub(super) struct Run {
+    pub(super) event: Arc<Event>,
+    pub(super) output: OutputTail,
+    /// Standard error, if it is captured separately.
+    pub(super) stderr: OutputTail,
+    pub(super) started: Instant,
+    /// `None` while the process is running.
+    pub(super) result: Option<Result<(), ChildError>>,
+    /// Whether the result has been added to the outcome of its query.
+    pub(super) is_recorded: bool,
+    /// Whether the command was signaled because it exceeded the timeout.
+    pub(super) is_terminated: bool,
+    pub(super) timer: Option<(Instant, TimerAction)>,
+}
+
+/// The last bytes of a command's output.
+#[derive(Debug, Default)]
+pub(super) struct OutputTail {
+    pub(super) bytes: VecDeque<u8>,
+    pub(super) total_bytes: u64,
+}
+
+impl OutputTail {
+    pub(super) fn extend(&mut self, bytes: &[u8]) {
+        self.total_bytes += bytes.len() as u64;
+        self.bytes.extend(bytes);
+        let excess = self.bytes.len().saturating_sub(OUTPUT_BYTES_MAX);
+        self.bytes.drain(..excess);
+    }
+}
+
+/// The action to take at a command's deadline.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum TimerAction {
+    /// Log that the command is slow.
+    WarnSlow,
+    /// Send SIGTERM, because the command has exceeded its timeout.
+    Terminate,
+    /// Send SIGKILL, because the command has ignored SIGTERM.
+    Kill,
+    /// Report the query outcome without waiting further for background jobs. The response still waits for their output, until
+    /// the given time.
+    ReportOutcome(Instant),
+    /// Treat the output as complete and report the result.
+    Finish,
+}
+
+impl Job {
+    /// The run, while the command's process is alive.
+    pub(super) fn running(&self) -> Option<&Run> {
+        self.run.as_ref().filter(|run| run.result.is_none())
+    }
+}
+
+/// Whether `command` has to wait for a running job before it handles `event`. This upholds the ordering invariants of
+/// the scheduler.
+pub(super) fn is_busy(jobs: &BTreeMap<u64, Job>, command: &str, event: &Event) -> bool {
+    let mut query_runs = 0;
+    jobs.values().any(|job| {
+        let Some(run) = job.running() else {
+            return false;
+        };
+        let same_command = *job.command == *command;
+        match (&*run.event, event) {
+            (Event::Query(running), Event::Query(next)) => {
+                query_runs += usize::from(same_command);
+                running.name == next.name || query_runs == CONCURRENT_QUERIES_MAX
+            }
+            (Event::Query(_), _) | (_, Event::Query(_)) => false,
+            _ => same_command,
+        }
+    })
+}
