@@ -86,6 +86,7 @@ fn alert_rules_fire_on_lost_events() {
 }
 
 #[test]
+#[ignore = "needs promtool"]
 fn metrics_follow_prometheus_conventions() {
     let port = free_port();
     let metrics = format!("-metrics-addr=127.0.0.1:{port}");

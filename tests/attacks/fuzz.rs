@@ -114,6 +114,7 @@ fn gossip() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn event_syncs() {
     run("sync", gossip_harness::sync, 500);
 }

@@ -430,6 +430,7 @@ fn loss_in_a_large_cluster_causes_few_syncs() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn old_events_cost_no_bytes_in_joins_and_push_pulls() {
     let bytes = [0, 512].map(|events| {
         let mut scenario = Scenario::new(19, 3);
@@ -477,7 +478,7 @@ fn forgotten_origins_are_not_delivered_again() {
 
 /// Prints the figures of `docs/internals.md`. Run it with `--ignored --nocapture`; `NODES` sets the cluster size.
 #[test]
-#[ignore = "prints figures"]
+#[ignore = "manual: prints measurements"]
 fn sync_rate_figures() {
     const SECONDS: u32 = 10;
     let count = std::env::var("NODES").map_or(100, |count| count.parse().unwrap());

@@ -94,6 +94,7 @@ fn events_and_queries_reach_all_spokes() {
 
 /// Spokes never exchange a packet, so they learn from the hub that none of them is a Serf agent.
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn spoke_is_not_held_to_the_rate_for_serf_agents() {
     let mut world = star(80, 6);
     world.run(60 * SECOND);

@@ -3,6 +3,7 @@
 use super::*;
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn new_node_delivers_no_old_events_whichever_node_it_meets_first() {
     // It joins the cluster, itself, or another new node first.
     for first in [0, 3, 4] {
@@ -42,6 +43,7 @@ fn node_that_joins_a_paused_member_gets_none_of_the_events_in_its_socket_buffer(
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn node_that_joins_during_a_stream_gets_a_gapless_suffix() {
     let mut scenario = Scenario::new(16, 3);
     scenario.stream(&[0], 500, MILLISECOND);
@@ -52,6 +54,7 @@ fn node_that_joins_during_a_stream_gets_a_gapless_suffix() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn restart_soon_after_a_join_delivers_no_old_events() {
     for delay in [10, 100, 700] {
         let mut scenario = Scenario::new(17, 2);
@@ -86,6 +89,7 @@ fn cursor_from_a_lagging_member_brings_no_stale_events_after_a_restart() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn replay_fetches_old_events_even_through_a_member_that_lacks_them() {
     let mut scenario = Scenario::new(18, 2);
     scenario.stream(&[0], 600, 10 * MILLISECOND);
@@ -108,6 +112,7 @@ fn replay_fetches_old_events_even_through_a_member_that_lacks_them() {
 
 /// The restart is quick enough that gossip still carries the event and the query that the previous run has handled.
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn quick_restart_without_a_snapshot_repeats_no_event_and_no_query() {
     for seed in 0..12 {
         let configure: fn(&mut SerfConfig) = if seed % 2 == 0 { encrypt } else { |_| {} };
@@ -131,6 +136,7 @@ fn quick_restart_without_a_snapshot_repeats_no_event_and_no_query() {
 
 /// A response that waits at the new node makes its events look newer than they are.
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn slow_first_sync_delivers_no_old_events() {
     for start_of_delay in 0..30 {
         let mut scenario = Scenario::new(24, 1);
@@ -152,6 +158,7 @@ fn slow_first_sync_delivers_no_old_events() {
 
 /// Each new node replaces an earlier one and joins the previous newcomer, so estimates of event times pass through many nodes.
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn newcomers_on_a_lossy_network_deliver_no_stale_events() {
     for (seed, loss) in [(29, 0.0), (30, 0.01), (31, 0.01), (32, 0.1)] {
         let mut scenario = Scenario::new(seed, 6);

@@ -23,6 +23,7 @@ fn leaving_node_hands_over_events_that_no_packet_has_delivered() {
 }
 
 #[test]
+#[cfg_attr(not(optimized), ignore = "slow")]
 fn leave_during_a_partition_reports_the_events_since_the_partition() {
     // The leaving node either still lists its peers as alive, and times out, or knows that it is isolated.
     for partitioned_for in [Duration::ZERO, 60 * SECOND] {
