@@ -124,9 +124,7 @@ fn compare(counts: &BTreeMap<&str, u64>) -> ExitCode {
     if all_hold {
         return ExitCode::SUCCESS;
     }
-    println!(
-        "if this is meant: cargo bench --profile instructions --bench instructions -- --update"
-    );
+    println!("if the change is intended, run: tests/task instructions --update");
     ExitCode::FAILURE
 }
 

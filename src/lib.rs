@@ -48,7 +48,7 @@
 //! model       util          shared data types; general-purpose utilities
 //! ```
 //!
-//! A module imports only the modules below it, which `tests/repository/rooms.rs` enforces.
+//! A module imports only the modules below it, which `tests/repository/layers.rs` enforces.
 //!
 //! - `rpc`, `http`, `dns`, `gossip`, `serf` and `mdns` are sans-I/O protocol cores. They never read the clock: `now` is an
 //!   argument, and randomness comes from a generator supplied by the caller. All cores follow the same conventions: `handle_…`

@@ -8,7 +8,7 @@ const SCRIPT: &str = include_str!("../../dist/release");
 
 /// The columns of each row in the script's table of targets.
 fn target_table() -> Vec<Vec<&'static str>> {
-    let (_, table) = SCRIPT.split_once("\nmachines=\"\n").unwrap();
+    let (_, table) = SCRIPT.split_once("\narchitectures=\"\n").unwrap();
     let lines = table.split("\n\"").next().unwrap().lines();
     lines
         .map(|line| line.split(' ').filter(|word| !word.is_empty()).collect())

@@ -7,7 +7,7 @@ patches=$PWD/tests/tasks/mutations
 copy=$PWD/target/mutations
 seeds=${SEEDS:-0..24}
 
-simulate() { cargo test --profile simulation --test simulate -- --first "$@"; }
+simulate() { simulator simulate -- --first "$@"; }
 
 mkdir -p "$copy"
 names=("$@")
@@ -29,7 +29,7 @@ for name in "${names[@]}"; do
     simulate --seeds "$seeds" --nodes 8 --minutes 2 &&
       simulate --churn --seeds 0..2 --nodes 8 --minutes 20 &&
       simulate --siege --seeds 0..8 &&
-      cargo test --profile simulation --test simulation
+      simulator simulation
   ) >"$log" 2>&1; then
     result="NOT CAUGHT by seeds $seeds or the tests"
     missed=1
