@@ -1,32 +1,37 @@
-//! `why`: diagnoses why a member failed, left or is unhealthy, by querying every member's journal. Without a name, it
-//! diagnoses all failed members.
+//! `why`: diagnoses why a member failed, left or is unhealthy. Without a name, it diagnoses every member that is down or has had
+//! a recent problem.
 //!
-//! The output starts with the verdict and advice, followed by a timeline of the evidence. Members report ages instead of
-//! timestamps, so their clocks need not be synchronized; times are shown in the local clock.
+//! The command queries all members for their [`Report`]s, passes the reports to [`why::diagnose`], and checks the gossip port of
+//! members that are down. Reports contain ages instead of timestamps, so times are shown in the local clock.
 
-mod evidence;
-mod report;
+mod advice;
+mod diagnosis;
+mod port_check;
+mod timeline;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use jiff::ZonedDateTime;
 
-use self::report::{Report, grouped, limit};
+use self::diagnosis::{Diagnosis, format_summary};
+use self::port_check::PortChecker;
 use super::arguments::Arguments;
 use super::output::{Format, Progress, print, some_names, to_json};
-use super::rpc::{ask, call_failed, connect, missing};
+use super::rpc::{ask, call_failed, connect, missing, options};
 use super::texts::{did_you_mean, with_hint};
 use super::{CliError, Result, fail, wrong};
 use crate::agent::config::similar;
 use crate::client::{Client, ClientError, QueryReply};
+use crate::gossip::diagnostics::journal::Observation;
+use crate::gossip::diagnostics::rejections::Reason;
 use crate::model::{Member, MemberStatus, QueryRequest};
 use crate::util::printable::quoted;
-use crate::why::{NodeReport, PING_QUERY, question};
+use crate::why::{self, Failures, PING_QUERY, Report};
 
 /// How long to wait for responses once all members have acknowledged the query.
-const LATER: Duration = Duration::from_millis(100);
+const RESPONSE_GRACE_PERIOD: Duration = Duration::from_millis(100);
 
 pub(super) fn run(arguments: &Arguments) -> Result {
     let names = arguments.text_words();
@@ -35,180 +40,259 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     let members = client
         .members()
         .map_err(call_failed("Error getting members"))?;
-    let is_gone = match &names[..] {
-        [] => explain_failed(&mut client, &members, format)?,
-        [name] => {
-            let Some(report) = explain(&mut client, name, &members)? else {
-                return unknown(&mut client, name, &members);
-            };
-            match format {
-                Format::Text => print(&report.text()),
-                Format::Json => print(&to_json(&report)?),
-            }
-            report.is_gone
-        }
-        _ => return wrong("Specify one node name, or none to diagnose all failed members."),
+    let checker = PortChecker::new(&members, options(arguments)?.address.is_local());
+    let is_down = match &names[..] {
+        [] => diagnose_cluster(&mut client, &members, &checker, format)?,
+        [name] => diagnose_member(&mut client, name, &members, &checker, format)?,
+        _ => return wrong("Specify one node name, or none to diagnose the whole cluster."),
     };
-    if is_gone {
+    if is_down {
         return Err(CliError::Code(2));
     }
     Ok(())
 }
 
-/// Diagnoses all members that have failed or have not rejoined since the agent started. Omits the evidence, and groups
-/// members by cause. Returns whether there were any such members.
-fn explain_failed(client: &mut Client, members: &[Member], format: Format) -> Result<bool> {
-    let missing = missing(client)?;
-    let failed = members
+/// Prints the diagnosis of one member, with a timeline. Returns whether the member is down.
+fn diagnose_member(
+    client: &mut Client,
+    name: &str,
+    members: &[Member],
+    checker: &PortChecker<'_>,
+    format: Format,
+) -> Result<bool> {
+    let mut reports: Vec<Report> = query_members(client, name, members)?
         .iter()
-        .filter(|it| it.status == MemberStatus::Failed);
-    let failed = failed.map(|member| &*member.name);
-    let failed: Vec<&str> = failed.chain(missing.iter().map(String::as_str)).collect();
-    if failed.is_empty() {
-        match format {
-            Format::Json => print("[]"),
-            Format::Text => print("No member has failed."),
-        }
-        return Ok(false);
-    }
-    let mut accounts: BTreeMap<String, Vec<NodeReport>> = BTreeMap::new();
-    for answer in collect(client, "", members)? {
-        for (name, account) in NodeReport::decode_all(&answer.from, &answer.payload) {
-            let account = account.aged(answer.age);
-            accounts.entry(name).or_default().push(account);
-        }
+        .filter_map(|response| {
+            Some(Report::decode(&response.from, &response.payload)?.aged(response.age))
+        })
+        .collect();
+    remove_non_members(&mut reports, members);
+    let is_member = members.iter().any(|member| *member.name == *name);
+    if !is_member && reports.iter().all(Report::is_empty) {
+        return unknown_member_error(client, name, members).map(|()| false);
     }
     let now = ZonedDateTime::now();
-    let known = failed.iter().filter_map(|name| {
-        let accounts = accounts.get_mut(*name)?;
-        limit(accounts, members);
-        Some(Report::new(name, accounts, members, &now))
-    });
-    let reports: Vec<Report> = known.collect();
+    let mut diagnosis = Diagnosis::new(name, reports, members);
+    checker.check(std::slice::from_mut(&mut diagnosis));
     match format {
-        Format::Json => print(&to_json(&reports)?),
-        Format::Text => {
-            print(&grouped(&reports, &now).join("\n"));
-            let more = failed.len() - reports.len();
-            if more > 0 {
-                print(&format!(
-                    "{more} more members have failed. Run `serfling why NAME` to diagnose each one."
-                ));
-            }
-        }
+        Format::Text => print(&diagnosis.to_text(&now)),
+        Format::Json => print(&to_json(&diagnosis.to_json(&now))?),
     }
-    Ok(true)
+    Ok(diagnosis.is_down)
 }
 
-/// Diagnoses one member. Returns `None` if no member has a record of it.
-fn explain(client: &mut Client, name: &str, members: &[Member]) -> Result<Option<Report>> {
-    let answers = collect(client, name, members)?.into_iter();
-    let accounts = answers.filter_map(|answer| {
-        let account = NodeReport::decode(answer.from, &answer.payload)?;
-        Some(account.aged(answer.age))
-    });
-    let mut accounts: Vec<NodeReport> = accounts.collect();
-    limit(&mut accounts, members);
-    let is_member = members.iter().any(|member| *member.name == *name);
-    let is_known = |it: &NodeReport| {
-        it.status != MemberStatus::None || !it.remarks.is_empty() || it.subject_has_not_rejoined()
-    };
+/// Prints the diagnosis of each member that is down or unhealthy. Returns whether any member is down.
+fn diagnose_cluster(
+    client: &mut Client,
+    members: &[Member],
+    checker: &PortChecker<'_>,
+    format: Format,
+) -> Result<bool> {
+    let mut down = missing(client)?;
+    let failed = members
+        .iter()
+        .filter(|member| member.status == MemberStatus::Failed);
+    down.extend(failed.map(|member| member.name.to_string()));
+    let responses = query_members(client, "", members)?;
     let now = ZonedDateTime::now();
-    let report = || Report::new(name, &accounts, members, &now);
-    Ok((is_member || accounts.iter().any(is_known)).then(report))
+    let mut diagnoses = diagnose_summaries(&responses, members, &down);
+    checker.check(&mut diagnoses);
+    match format {
+        Format::Text => print(&format_summary(&diagnoses, &down, &now)),
+        Format::Json => {
+            let output: Vec<_> = diagnoses.iter().map(|d| d.to_json(&now)).collect();
+            print(&to_json(&output)?);
+        }
+    }
+    Ok(!down.is_empty())
+}
+
+/// Diagnoses the members in `down`, and the live members that have a problem of their own. Live members come first, because a
+/// problem of the local node can make all others appear to be down.
+fn diagnose_summaries(
+    responses: &[MemberResponse],
+    members: &[Member],
+    down: &BTreeSet<String>,
+) -> Vec<Diagnosis> {
+    let mut by_subject: BTreeMap<String, Vec<Report>> = BTreeMap::new();
+    let mut blank_reports = Vec::new();
+    for response in responses {
+        for (subject, report) in Report::decode_summary(&response.from, &response.payload) {
+            let report = report.aged(response.age);
+            if subject == response.from {
+                blank_reports.push(Report {
+                    failures: Failures::default(),
+                    records: Vec::new(),
+                    ..report.clone()
+                });
+            }
+            by_subject.entry(subject).or_default().push(report);
+        }
+    }
+    let alive = live_names(members);
+    let (mut unhealthy, mut failed) = (Vec::new(), Vec::new());
+    for (subject, mut reports) in by_subject {
+        let is_down = down.contains(&subject);
+        if !is_down {
+            // A summary omits the members without problems. That is evidence too: it shows who can reach the subject.
+            let reporters: HashSet<String> = reports.iter().map(|r| r.reporter.clone()).collect();
+            let omitted = blank_reports
+                .iter()
+                .filter(|blank| !reporters.contains(&blank.reporter));
+            reports.extend(omitted.cloned());
+        }
+        remove_non_members(&mut reports, members);
+        if reports.is_empty() || !is_down && !alive.contains(&*subject) {
+            continue;
+        }
+        let diagnosis = Diagnosis::new(&subject, reports, members);
+        if is_down {
+            failed.push(diagnosis);
+        } else if diagnosis.implicates_subject() {
+            unhealthy.push(diagnosis);
+        }
+    }
+    unhealthy.append(&mut failed);
+    unhealthy
+}
+
+/// Drops reports from non-members and names that are not members, because any node can make them up.
+fn remove_non_members(reports: &mut Vec<Report>, members: &[Member]) {
+    let names: HashSet<&str> = members.iter().map(|member| &*member.name).collect();
+    reports.retain(|report| names.contains(&*report.reporter));
+    for record in reports.iter_mut().flat_map(|report| &mut report.records) {
+        match &mut record.observation {
+            Observation::DegradedProbe(probe) => {
+                probe.relays.retain(|relay| names.contains(&**relay));
+            }
+            Observation::Suspected(accuser, _) | Observation::Failed(Some(accuser))
+                if !accuser.is_empty() && !names.contains(&**accuser) =>
+            {
+                *accuser = "a former member".into();
+            }
+            _ => {}
+        }
+    }
+}
+
+fn live_names(members: &[Member]) -> BTreeSet<&str> {
+    members
+        .iter()
+        .filter(|member| member.status == MemberStatus::Alive)
+        .map(|member| &*member.name)
+        .collect()
 }
 
 /// A member's response to the query.
-struct MemberReply {
+struct MemberResponse {
     from: String,
     payload: Vec<u8>,
     /// Time since the response arrived. With packet loss, responses can arrive seconds apart.
     age: Duration,
 }
 
-/// Queries all members for their records of `name`, or of all failed members if `name` is empty.
-fn collect(client: &mut Client, name: &str, members: &[Member]) -> Result<Vec<MemberReply>> {
-    let alive = members.iter().filter(|it| it.status == MemberStatus::Alive);
-    let alive: BTreeSet<&str> = alive.map(|member| &*member.name).collect();
+/// Queries all members for their report about `subject`, or for a summary if `subject` is empty.
+fn query_members(
+    client: &mut Client,
+    subject: &str,
+    members: &[Member],
+) -> Result<Vec<MemberResponse>> {
+    let alive = live_names(members);
     let request = QueryRequest {
         name: PING_QUERY.to_owned(),
-        payload: Some(question(name)),
+        payload: Some(why::encode_request(subject)),
         request_ack: true,
         // Relay the responses, because the direct path may be the broken one.
         relay_factor: 2,
         ..QueryRequest::default()
     };
     let progress = Progress::new();
-    let (mut complete, mut arrived) = (None, BTreeMap::new());
-    let answers = ask(client, &request, |reply, answers| {
+    let mut arrival_times = BTreeMap::new();
+    let mut grace_period_start = None;
+    let replies = ask(client, &request, |reply, replies| {
         if let Some(QueryReply::Response { from, .. }) = reply {
-            arrived.insert(from.clone(), Instant::now());
+            arrival_times.insert(from.clone(), Instant::now());
         }
-        let (heard, all) = (answers.acks.len(), alive.len());
-        progress.show(&format!("{heard} of {all} members have responded"));
-        let is_heard = |name: &&str| answers.responses.contains_key(*name);
-        let is_there = |name: &&str| answers.acks.contains_key(*name);
+        let (ack_count, member_count) = (replies.acks.len(), alive.len());
+        progress.show(&format!(
+            "{ack_count} of {member_count} members have responded"
+        ));
+        let all_acked = alive.iter().all(|name| replies.acks.contains_key(*name));
         // The local agent responds first. If it is isolated, no other response will arrive.
-        let is_alone = reply.is_some_and(reaches_nobody);
-        if complete.is_some() || is_alone || alive.iter().all(is_there) {
-            let since = *complete.get_or_insert_with(Instant::now);
-            if alive.iter().all(is_heard) || since.elapsed() >= LATER {
-                return ControlFlow::Break(());
-            }
+        if all_acked || reply.is_some_and(is_from_isolated_member) {
+            grace_period_start.get_or_insert_with(Instant::now);
+        }
+        let is_complete = grace_period_start.is_some_and(|start: Instant| {
+            start.elapsed() >= RESPONSE_GRACE_PERIOD
+                || alive
+                    .iter()
+                    .all(|name| replies.responses.contains_key(*name))
+        });
+        if is_complete {
+            return ControlFlow::Break(());
         }
         ControlFlow::Continue(())
     });
-    let answers = answers.map_err(|error| match error {
-        CliError::Client(ClientError::Agent(text)) => {
+    let replies = replies.map_err(|error| match error {
+        CliError::Client(ClientError::Agent(message)) => {
             let hint = "this command requires a serfling agent; use -rpc-addr to connect to one";
-            CliError::Failed(with_hint(&format!("Error: {text}"), Some(hint)))
+            CliError::Failed(with_hint(&format!("Error: {message}"), Some(hint)))
         }
         error => error,
     })?;
-    let responses = answers.responses.into_iter();
-    let answers = responses.map(|(from, payload)| MemberReply {
-        age: arrived.get(&from).map_or(Duration::ZERO, Instant::elapsed),
+    let responses = replies.responses.into_iter();
+    let responses = responses.map(|(from, payload)| MemberResponse {
+        age: arrival_times
+            .get(&from)
+            .map_or(Duration::ZERO, Instant::elapsed),
         from,
         payload,
     });
-    Ok(answers.collect())
+    Ok(responses.collect())
 }
 
-/// Whether the reply is from a member that cannot reach any other.
-fn reaches_nobody(reply: &QueryReply) -> bool {
+fn is_from_isolated_member(reply: &QueryReply) -> bool {
     let QueryReply::Response { from, payload } = reply else {
         return false;
     };
-    let one = NodeReport::decode(from.clone(), payload).into_iter();
-    let all = NodeReport::decode_all(from, payload).into_iter();
-    let mut accounts = one.chain(all.map(|(_, account)| account));
-    accounts.any(|account| account.is_alone_since().is_some())
+    Report::decode_summary(from, payload)
+        .into_iter()
+        .map(|(_, report)| report)
+        .chain(Report::decode(from, payload))
+        .any(|report| report.agent.isolation.is_some())
 }
 
 /// Reports that no member knows `name`. If the agent is rejecting gossip, the hint lists the rejected sources.
-fn unknown(client: &mut Client, name: &str, members: &[Member]) -> Result {
+fn unknown_member_error(client: &mut Client, name: &str, members: &[Member]) -> Result {
     let stats = client.stats()?;
-    let refused = stats.get("refused").into_iter().flatten();
-    let refused: BTreeSet<String> = refused
-        .filter_map(|(source, _)| {
-            let (address, reason) = source.split_once(' ')?;
-            let reason = match reason.split_once(' ')?.1 {
-                "decrypt" => "encryption key mismatch",
-                "label" => "gossip_label mismatch",
-                "not_allowed" => "not in gossip_allowed_cidrs",
-                _ => return None,
-            };
-            Some(format!("{address} ({reason})"))
-        })
+    let rejections = stats.get("refused").into_iter().flatten();
+    let sources: BTreeSet<String> = rejections
+        .filter_map(|(key, _)| describe_rejection(key))
         .collect();
-    let names: Vec<&str> = members.iter().map(|member| &*member.name).collect();
-    let hint = if refused.is_empty() {
-        let otherwise = "the node never joined or was removed long ago; check its log";
-        did_you_mean(&similar(name, &names), otherwise)
+    let hint = if sources.is_empty() {
+        let names: Vec<&str> = members.iter().map(|member| &*member.name).collect();
+        let fallback = "the node never joined or was removed long ago; check its log";
+        did_you_mean(&similar(name, &names), fallback)
     } else {
-        let refused = some_names(refused.iter().map(String::as_str));
-        format!("the node may be one of those that the agent is rejecting: {refused}")
+        let sources = some_names(sources.iter().map(String::as_str));
+        format!("the node may be one of those that the agent is rejecting: {sources}")
     };
-    let text = format!("Error: no member has any record of {}", quoted(name));
-    fail(with_hint(&text, Some(&hint)))
+    let message = format!("Error: no member has any record of {}", quoted(name));
+    fail(with_hint(&message, Some(&hint)))
 }
+
+/// Describes a `stats` key of the form `ADDRESS TRANSPORT REASON`, if the reason is a configuration mismatch.
+fn describe_rejection(key: &str) -> Option<String> {
+    let (address, _) = key.split_once(' ')?;
+    let (_, reason) = key.rsplit_once(' ')?;
+    let reason = match Reason::from_name(reason)? {
+        Reason::Decrypt => "encryption key mismatch",
+        Reason::Label => "gossip_label mismatch",
+        Reason::NotAllowed => "not in gossip_allowed_cidrs",
+        _ => return None,
+    };
+    Some(format!("{address} ({reason})"))
+}
+
+#[cfg(test)]
+mod tests;

@@ -17,7 +17,7 @@ use super::challenge::{Challenge, Due, Goal};
 use super::codec::message::{Ack, Claim, Message, NodeState, Ping};
 use super::codec::packet::{Messages, Nesting, PacketError};
 use super::diagnostics::journal::Observation;
-use super::diagnostics::rejections::{PACKET, Reason};
+use super::diagnostics::rejections::{Reason, Transport};
 use super::event::GossipEvent;
 use super::failure_detector::probe::send_indirect_pings;
 use super::failure_detector::responder::Responder;
@@ -54,7 +54,8 @@ impl Gossip {
         cx.counters.packets_in += 1;
         cx.counters.bytes_in += packet.len() as u64;
         if let Err(error) = self.members.admission.check_ip(from.ip()) {
-            cx.rejections.add(from, PACKET, Reason::NotAllowed);
+            cx.rejections
+                .add(cx.now, from, Transport::Packet, Reason::NotAllowed);
             warn!("memberlist: Rejecting a packet: {error} from={from}");
             return;
         }
@@ -126,7 +127,9 @@ impl Gossip {
             _ => (&mut counters.malformed, Reason::Malformed),
         };
         *counter += 1;
-        self.cx.rejections.add(from, PACKET, reason);
+        self.cx
+            .rejections
+            .add(self.cx.now, from, Transport::Packet, reason);
         error!("memberlist: {error} from={from}");
     }
 
@@ -175,17 +178,16 @@ impl Gossip {
             if sender.knows_this_node {
                 self.greetings.handle_ping(cx, members);
             }
-            if members
-                .get(id)
-                .is_some_and(|it| it.state != NodeState::Alive)
-            {
-                cx.record(members, name, Observation::PingFrom(sender.addr.ip()));
-            }
         } else if !name.is_empty() && members.named(name).is_none() {
             // A member that has just left may ping one last time, and must not be joined.
             self.reconnect
                 .handle_unknown_pinger(cx, members, name, addr);
             sender.newcomer = Some((name.into(), addr, implementation));
+        }
+        // The sender may also have come back at another address, which it cannot confirm if it receives nothing.
+        let known = member.map_or_else(|| members.named(name), |id| members.get(id));
+        if known.is_some_and(|node| node.state != NodeState::Alive) {
+            cx.record(members, name, Observation::PingFrom(sender.addr));
         }
         self.probes.handle_ping(cx);
         self.responder

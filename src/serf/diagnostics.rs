@@ -8,174 +8,259 @@ use std::time::{Duration, Instant};
 use super::context::{Action, Context};
 use super::member_list::{Cause, MemberList};
 use super::message::QueryResponseMessage;
-use crate::gossip::diagnostics::journal::{Entry, Observation, TOGETHER};
+use crate::gossip::diagnostics::journal::{Entry, Observation};
+use crate::gossip::diagnostics::rejections::{Reason, Rejection};
 use crate::model::{Member, MemberEventKind, MemberStatus, NodeName, QueryId};
 use crate::util::lossless;
-use crate::why::causes::{Verdict, judge};
-use crate::why::{NodeReport, Record, Run, subject};
+use crate::why::{
+    self, AgentState, Failures, INCIDENT_WINDOW, Isolation, LONG_STALL, Record, Report,
+};
 
 /// A new member's join intent usually arrives within this time.
-const JOINS_WITHIN: Duration = Duration::from_secs(3);
+const JOIN_INTENT_DELAY: Duration = Duration::from_secs(3);
 /// Extra bytes to reserve in a response, because a long payload has a longer length prefix than an empty payload.
-const OVERHEAD_BYTES: usize = 8;
+const RESPONSE_OVERHEAD_BYTES: usize = 8;
+/// Typical upper bound on the size of one report in a summary.
+const SUMMARY_ENTRY_BYTES: usize = 200;
 
-/// Builds this node's report about a member, or about itself.
-pub(super) fn account(cx: &Context, members: &MemberList, name: &str) -> NodeReport {
-    let journal = cx.gossip.journal();
-    let member = members.get(name);
-    // Members that left are not probed, so their rejected traffic is the best evidence.
-    let left = member.filter(|member| member.status == MemberStatus::Left);
-    let is_other = *name != *cx.config.name;
-    let is_here = |member: &Member| member.status != MemberStatus::Left;
-    let is_counted = is_other && member.is_some_and(is_here);
-    let others = members.count().saturating_sub(members.left + 1);
-    let others = others.saturating_sub(is_counted.into());
-    // If there was no trouble with the member, only the current state matters.
-    let (trouble, others_degraded) = match journal.latest_degraded(name).filter(|_| is_other) {
-        Some(trouble) => (trouble, journal.others_degraded(name, trouble)),
-        None => (
-            cx.now,
-            journal.others_degraded(name, cx.now).max(members.failed),
-        ),
-    };
-    let remarks = journal.about(name).rev();
-    let mut remarks: Vec<Record> = remarks.map(|entry| remark(cx.now, entry)).collect();
-    let failures = remarks
-        .iter()
-        .filter(|remark| matches!(remark.note, Observation::Failed(_)));
-    let failures = failures.map(|remark| remark.last);
-    let failures = failures.fold((0, 0), |(count, first), age| (count + 1, age.max(first)));
-    let mut newer: HashMap<Discriminant<Observation>, u32> = HashMap::new();
-    remarks.sort_by_cached_key(|remark| {
-        let newer = newer.entry(discriminant(&remark.note)).or_default();
-        *newer += 1;
-        (*newer, remark.last)
-    });
-    NodeReport {
-        from: cx.config.name.clone(),
-        status: member.map_or(MemberStatus::None, |member| member.status),
-        addr: match member {
-            Some(member) => Some(member.socket_addr()),
-            None => cx.gossip.sought_at(name),
-        },
-        others: u32::try_from(others).unwrap_or(u32::MAX),
-        others_degraded: u32::try_from(others_degraded).unwrap_or(u32::MAX),
-        hears_it: member.and_then(|member| cx.gossip.hears(member.socket_addr())),
-        refused: left.map_or(0, |member| refused_from(cx, members, name, member.addr)),
-        failures,
-        run: run(cx, members, trouble),
-        remarks,
-    }
-}
-
-/// This node's own condition, both now and around the time `trouble`.
-fn run(cx: &Context, members: &MemberList, trouble: Instant) -> Run {
-    let own = cx.gossip.journal().about(&cx.config.name);
-    let delays = own.filter_map(|entry| match entry.note {
-        Observation::Stalled(millis) => {
-            let is_close = entry.first <= trouble + TOGETHER && trouble <= entry.last + TOGETHER;
-            is_close.then_some(millis)
+/// Records a member event in the journal.
+pub(super) fn record_member_event(
+    cx: &mut Context,
+    members: &MemberList,
+    kind: MemberEventKind,
+    name: &str,
+    cause: Cause,
+) {
+    let observation = match (kind, cause) {
+        (MemberEventKind::Join, _) if cx.gossip.journal().has_departed(name) => {
+            Observation::Recovered
         }
-        _ => None,
-    });
-    let started = age(cx.now, cx.started);
-    let machine = cx.config.machine_age.map(|age| age.as_millis());
-    let machine = machine.map(|age| u32::try_from(age).unwrap_or(u32::MAX));
-    // In a two-node cluster, it is impossible to tell which node is isolated.
-    let others = members.count().saturating_sub(members.left + 1);
-    let unanswered = cx.gossip.silence(cx.now).filter(|_| others > 1);
-    Run {
-        started,
-        booted: machine.map(|age| age.saturating_add(started)),
-        last: cx.last_run,
-        failed: u32::try_from(members.failed).unwrap_or(u32::MAX),
-        held_up: delays.max().unwrap_or_default(),
-        unanswered: unanswered.map(|(since, is_heard)| (age(cx.now, since), is_heard)),
-    }
-}
-
-/// The time from `at` until `now`, in milliseconds.
-fn age(now: Instant, at: Instant) -> u32 {
-    let age = now.saturating_duration_since(at).as_millis();
-    u32::try_from(age).unwrap_or(u32::MAX)
-}
-
-/// Number of packets and streams from a member's IP address with a different encryption key or label; 0 if a live member shares
-/// that address.
-fn refused_from(cx: &Context, members: &MemberList, name: &str, ip: IpAddr) -> u32 {
-    let mut refused = 0;
-    cx.gossip.rejections().visit(|what, count| {
-        let is_it = what
-            .is_some_and(|(from, _, reason)| from == ip && matches!(reason, "decrypt" | "label"));
-        refused += if is_it { count } else { 0 };
-    });
-    let mut others = members.iter();
-    let has_company = |member: &Member| {
-        member.addr == ip && *member.name != *name && member.status == MemberStatus::Alive
+        (MemberEventKind::Failed, _) => {
+            let accuser = members.status_since(name).and_then(|status| status.from);
+            Observation::Failed(accuser.map(|accuser| (&*accuser).into()))
+        }
+        (MemberEventKind::Leave, Cause::Itself) => Observation::Left,
+        (MemberEventKind::Leave | MemberEventKind::Reap, Cause::Forced) => Observation::Removed,
+        _ => return,
     };
-    if refused == 0 || others.any(has_company) {
-        return 0;
-    }
-    u32::try_from(refused).unwrap_or(u32::MAX)
+    cx.gossip.record(cx.now, name, observation);
 }
 
-/// Responds to an internal ping with a diagnostic report, or with this node's broken paths if no report was requested. Serf only
-/// acks pings, and ignores such responses. Returns whether a response is sent.
-pub(super) fn answer_ping(
+/// Records a join intent from a node that has been a member for a while, which may have restarted unnoticed.
+pub(super) fn record_join_intent(cx: &mut Context, members: &MemberList, name: &str) {
+    let status = members.status_since(name);
+    let member_for = status.map_or(0, |status| age(cx.now, status.since));
+    if member_for >= millis(JOIN_INTENT_DELAY) && *name != *cx.config.name {
+        let observation = Observation::JoinIntent(member_for);
+        cx.gossip.record(cx.now, name, observation);
+    }
+}
+
+/// Describes why a member failed, from this node's evidence alone. Returns `None` if the evidence is too thin.
+pub(super) fn describe_failure(cx: &Context, members: &MemberList, name: &str) -> Option<String> {
+    let findings = why::diagnose(name, &[build_report(cx, members, name)]);
+    let latest = findings.first().filter(|finding| !finding.is_tentative);
+    latest.map(ToString::to_string)
+}
+
+/// Responds to an internal ping with the requested reports, or with this node's broken paths if the ping requests none. Serf
+/// agents ignore such responses. Returns whether a response is sent.
+pub(super) fn respond_to_ping(
     cx: &mut Context,
     members: &MemberList,
     query: QueryId,
     payload: &[u8],
 ) -> bool {
-    let room = room_of_answer(cx, query);
-    let answer = match subject(payload).as_deref() {
-        Some([]) => Some(accounts_of_failed(cx, members, room)),
-        Some(name) => {
-            let account = account(cx, members, &lossless::from_bytes(name));
-            (!account.is_empty()).then(|| account.encode(room))
+    let max_len = max_payload_len(cx, query);
+    let response = match why::decode_request(payload).as_deref() {
+        Some([]) => Some(encode_summary(cx, members, max_len)),
+        Some(subject) => {
+            let report = build_report(cx, members, &lossless::from_bytes(subject));
+            (!report.is_empty()).then(|| report.encode(max_len))
         }
-        None => describe_broken_paths(cx, room),
+        None => describe_broken_paths(cx, max_len),
     };
-    let has_answer = answer.is_some();
-    if let Some(answer) = answer {
-        cx.act(Action::Respond(query, answer.into()));
-    }
-    has_answer
+    let Some(response) = response else {
+        return false;
+    };
+    cx.act(Action::Respond(query, response.into()));
+    true
 }
 
-/// Encodes reports about all failed members and all snapshot nodes that have not rejoined. Each node starts at a different
-/// offset, so that the responses together cover a long list.
-fn accounts_of_failed(cx: &Context, members: &MemberList, room: usize) -> Vec<u8> {
-    let failed = members.with_status(MemberStatus::Failed);
-    let failed = failed.map(|member| &member.name);
-    let failed: Vec<&NodeName> = failed.chain(members.missing(cx.gossip.gone())).collect();
-    let mut alive = members.with_status(MemberStatus::Alive);
-    let place = alive.position(|member| *member.name == *cx.config.name);
-    // A brief report takes up to 200 bytes.
-    let start = place.unwrap_or_default() * (room / 200);
-    let all = failed
+/// Encodes reports about this node, the members that are down, and the live members with a recent problem, in that order.
+fn encode_summary(cx: &Context, members: &MemberList, max_len: usize) -> Vec<u8> {
+    let local = members.local_name();
+    let mut subjects: Vec<&NodeName> = members
+        .with_status(MemberStatus::Failed)
+        .map(|member| &member.name)
+        .chain(members.missing(cx.gossip.gone()))
+        .collect();
+    // Each node starts at a different offset, so that the responses together cover a long list.
+    let rank = members
+        .with_status(MemberStatus::Alive)
+        .position(|member| member.name == *local);
+    let offset = rank.unwrap_or_default() * (max_len / SUMMARY_ENTRY_BYTES);
+    let offset = offset.checked_rem(subjects.len()).unwrap_or_default();
+    subjects.rotate_left(offset);
+    subjects.insert(0, local);
+
+    let has_recent_problem = |name: &NodeName| {
+        cx.gossip.journal().entries(name).any(|entry| {
+            entry.observation.is_problem() && age(cx.now, entry.last_at) <= INCIDENT_WINDOW
+        })
+    };
+    let alive = members.with_status(MemberStatus::Alive);
+    subjects.extend(
+        alive
+            .map(|member| &member.name)
+            .filter(|name| *name != local && has_recent_problem(name)),
+    );
+    let reports = subjects
         .iter()
-        .cycle()
-        .skip(start.checked_rem(failed.len()).unwrap_or_default());
-    let all = all.take(failed.len()).map(|name| {
-        let name = name.to_string();
-        let account = account(cx, members, &name);
-        (name, account)
+        .map(|name| (name.to_string(), build_report(cx, members, name)));
+    Report::encode_summary(reports, subjects.len(), max_len)
+}
+
+/// Builds this node's report about a member, or about itself.
+fn build_report(cx: &Context, members: &MemberList, subject: &str) -> Report {
+    let journal = cx.gossip.journal();
+    let member = members.get(subject);
+    let status = member.map_or(MemberStatus::None, |member| member.status);
+    let addr = member.map_or_else(
+        || cx.gossip.sought_at(subject),
+        |member| Some(member.socket_addr()),
+    );
+    let is_local = *subject == *cx.config.name;
+    let is_peer = !is_local && !matches!(status, MemberStatus::None | MemberStatus::Left);
+    let degraded_peer_count = match journal.last_degraded_at(subject).filter(|_| !is_local) {
+        Some(at) => journal.degraded_count_around(at, subject),
+        // Without trouble with the subject, only the current state matters.
+        None => journal
+            .degraded_count_around(cx.now, subject)
+            .max(members.failed),
+    };
+    let agent = agent_state(cx, members);
+
+    let entries = journal.entries(subject).rev();
+    let mut records: Vec<Record> = entries.map(|entry| to_record(cx.now, entry)).collect();
+    // Members that are down are not probed, and neither is anyone by a node without live peers. Rejected traffic is then the
+    // only evidence of a key mismatch.
+    if is_local && agent.live_count == 0 {
+        records.extend(undecryptable_traffic(cx, |_| true));
+    } else if let Some(addr) = addr.filter(|_| status != MemberStatus::Alive) {
+        records.extend(undecryptable_traffic(cx, |source| {
+            source == addr.ip() && !has_live_member_at(members, source)
+        }));
+    }
+    let failures = count_failures(&records);
+    sort_by_importance(&mut records);
+    Report {
+        reporter: cx.config.name.clone(),
+        status,
+        addr,
+        peer_count: saturate(peer_count(members).saturating_sub(is_peer.into())),
+        degraded_peer_count: saturate(degraded_peer_count),
+        receives_from_subject: member.and_then(|member| cx.gossip.hears(member.socket_addr())),
+        failures,
+        agent,
+        records,
+    }
+}
+
+fn agent_state(cx: &Context, members: &MemberList) -> AgentState {
+    let uptime = age(cx.now, cx.started);
+    let peer_count = peer_count(members);
+    // Counting takes linear time, and the number matters only to a node that has not rejoined anyone.
+    let missing_count = match peer_count {
+        0 => members.missing(cx.gossip.gone()).count(),
+        _ => 0,
+    };
+    let stall = cx.gossip.journal().entries(&cx.config.name).rfind(
+        |entry| matches!(entry.observation, Observation::Stalled(millis) if millis >= LONG_STALL),
+    );
+    // In a cluster of two, it is impossible to tell which node is isolated.
+    let isolation = cx.gossip.silence(cx.now).filter(|_| peer_count > 1);
+    AgentState {
+        uptime,
+        host_uptime: (cx.config.machine_age)
+            .map(|at_start| millis(at_start).saturating_add(uptime)),
+        last_run: cx.last_run,
+        live_count: saturate(peer_count.saturating_sub(members.failed)),
+        lost_count: saturate(members.failed + missing_count),
+        stall: stall.map(|entry| to_record(cx.now, entry)),
+        isolation: isolation.map(|(since, receives_pings)| Isolation {
+            age: age(cx.now, since),
+            receives_pings,
+        }),
+    }
+}
+
+/// Number of other members that have not left.
+fn peer_count(members: &MemberList) -> usize {
+    members.count().saturating_sub(members.left + 1)
+}
+
+fn has_live_member_at(members: &MemberList, ip: IpAddr) -> bool {
+    members
+        .with_status(MemberStatus::Alive)
+        .any(|member: &Member| member.addr == ip)
+}
+
+/// Sums up the packets and streams from matching sources that had a different encryption key or label.
+fn undecryptable_traffic(cx: &Context, is_source: impl Fn(IpAddr) -> bool) -> Option<Record> {
+    let to_record = |rejection: &Rejection| Record {
+        first_age: age(cx.now, rejection.first_at),
+        last_age: age(cx.now, rejection.last_at),
+        count: saturate(rejection.count),
+        observation: Observation::Undecryptable,
+    };
+    cx.gossip
+        .rejections()
+        .iter()
+        .filter(|rejection| matches!(rejection.reason, Reason::Decrypt | Reason::Label))
+        .filter(|rejection| is_source(rejection.source))
+        .map(to_record)
+        .reduce(|sum, record| Record {
+            first_age: sum.first_age.max(record.first_age),
+            last_age: sum.last_age.min(record.last_age),
+            count: sum.count.saturating_add(record.count),
+            ..sum
+        })
+}
+
+fn count_failures(records: &[Record]) -> Failures {
+    let mut failures = Failures::default();
+    for record in records {
+        if matches!(record.observation, Observation::Failed(_)) {
+            failures.count += 1;
+            failures.first_age = failures.first_age.max(record.first_age);
+        }
+    }
+    failures
+}
+
+/// Reorders newest-first records round-robin by kind: the latest of each kind, then the second latest of each, and so on.
+fn sort_by_importance(records: &mut [Record]) {
+    let mut counts: HashMap<Discriminant<Observation>, u32> = HashMap::new();
+    records.sort_by_cached_key(|record| {
+        let rank = counts.entry(discriminant(&record.observation)).or_default();
+        *rank += 1;
+        (*rank, record.last_age)
     });
-    NodeReport::encode_all(all, failed.len(), room)
 }
 
 /// The space available for the response payload, in bytes.
-fn room_of_answer(cx: &Context, query: QueryId) -> usize {
+fn max_payload_len(cx: &Context, query: QueryId) -> usize {
     let empty = QueryResponseMessage::new(&cx.config.name, query, 0, &[]);
-    let taken = empty.encoded_bytes() + OVERHEAD_BYTES;
-    cx.config.query_response_bytes_max.saturating_sub(taken)
+    let overhead = empty.encoded_bytes() + RESPONSE_OVERHEAD_BYTES;
+    cx.config.query_response_bytes_max.saturating_sub(overhead)
 }
 
-fn describe_broken_paths(cx: &Context, room: usize) -> Option<Vec<u8>> {
+/// The response for `serfling reachability`: a comma-separated list of at most `max_len` bytes.
+fn describe_broken_paths(cx: &Context, max_len: usize) -> Option<Vec<u8>> {
     let mut text = String::new();
     for path in cx.gossip.broken_paths() {
-        if text.len() + path.len() + 2 > room {
+        if text.len() + path.len() + 2 > max_len {
             break;
         }
         if !text.is_empty() {
@@ -186,54 +271,24 @@ fn describe_broken_paths(cx: &Context, room: usize) -> Option<Vec<u8>> {
     (!text.is_empty()).then(|| text.into_bytes())
 }
 
-/// Diagnoses a member from local evidence alone. Returns `None` if no cause can be identified.
-pub(super) fn own_verdict(cx: &Context, members: &MemberList, name: &str) -> Option<Verdict> {
-    let verdict = judge(name, &[account(cx, members, name)]);
-    (!matches!(
-        verdict,
-        Verdict::Healthy | Verdict::TooEarly | Verdict::Inconclusive
-    ))
-    .then_some(verdict)
-}
-
-/// Records a join intent from a node that has been a member for a while. If the node's uptime is shorter than its membership, it
-/// has restarted.
-pub(super) fn remember_join(cx: &mut Context, members: &MemberList, name: &str) {
-    let status = members.status_since(name);
-    let before = status.map_or(0, |status| age(cx.now, status.since));
-    if u128::from(before) >= JOINS_WITHIN.as_millis() && *name != *cx.config.name {
-        cx.gossip
-            .record(cx.now, name, Observation::JoinIntent(before));
-    }
-}
-
-/// Records a member event in the journal.
-pub(super) fn remember(
-    cx: &mut Context,
-    members: &MemberList,
-    kind: MemberEventKind,
-    name: &str,
-    cause: Cause,
-) {
-    let note = match (kind, cause) {
-        (MemberEventKind::Join, _) if cx.gossip.journal().is_gone(name) => Observation::Recovered,
-        (MemberEventKind::Failed, _) => {
-            // The cause is reported in the log.
-            let from = members.status_since(name).and_then(|it| it.from);
-            Observation::Failed(from.map(|from| (&*from).into()))
-        }
-        (MemberEventKind::Leave, Cause::Itself) => Observation::Left,
-        (MemberEventKind::Leave | MemberEventKind::Reap, Cause::Forced) => Observation::Removed,
-        _ => return,
-    };
-    cx.gossip.record(cx.now, name, note);
-}
-
-fn remark(now: Instant, entry: &Entry) -> Record {
+fn to_record(now: Instant, entry: &Entry) -> Record {
     Record {
-        first: age(now, entry.first),
-        last: age(now, entry.last),
+        first_age: age(now, entry.first_at),
+        last_age: age(now, entry.last_at),
         count: entry.count,
-        note: entry.note.clone(),
+        observation: entry.observation.clone(),
     }
+}
+
+/// The time from `at` until `now`, in milliseconds.
+fn age(now: Instant, at: Instant) -> u32 {
+    millis(now.saturating_duration_since(at))
+}
+
+fn millis(duration: Duration) -> u32 {
+    saturate(duration.as_millis())
+}
+
+fn saturate(value: impl TryInto<u32>) -> u32 {
+    value.try_into().unwrap_or(u32::MAX)
 }

@@ -93,7 +93,7 @@ impl Members {
         for member in &event.members {
             // The departure that reports an address change is not a failure to diagnose or to reconnect from.
             if cause != Cause::Moved {
-                diagnostics::remember(cx, &self.list, event.kind, &member.name, cause);
+                diagnostics::record_member_event(cx, &self.list, event.kind, &member.name, cause);
             }
             self.log_event(cx, event.kind, member, cause);
             if (event.kind, cause) != (MemberEventKind::Failed, Cause::Moved) {
@@ -128,8 +128,8 @@ impl Members {
             MemberEventKind::Failed => {
                 info!("serf: EventMemberFailed: {name} {addr}");
                 // The cause gets its own line, because scripts parse the last word of the line above.
-                if let Some(verdict) = diagnostics::own_verdict(cx, &self.list, name) {
-                    info!("serf: {name} has failed: {verdict}");
+                if let Some(cause) = diagnostics::describe_failure(cx, &self.list, name) {
+                    info!("serf: {name} has failed: {cause}");
                 }
             }
             MemberEventKind::Update => info!("serf: EventMemberUpdate: {name}"),
@@ -173,7 +173,7 @@ impl Members {
             IntentReaction::Ignore => return false,
             IntentReaction::PassOn if matches!(intent, Intent::Join | Intent::Stay) => {
                 self.readmit(cx, node);
-                diagnostics::remember_join(cx, &self.list, node);
+                diagnostics::record_join_intent(cx, &self.list, node);
             }
             IntentReaction::PassOn => self.remove_missing(cx, node),
             IntentReaction::Removed => warn!(

@@ -1,41 +1,61 @@
-//! Failure diagnosis for `serfling why`: collects evidence from all members, and finds the cause by elimination.
+//! Failure diagnosis for `serfling why`: explains why a member failed, left or is hard to reach.
 //!
-//! The command sends all members a [`question`], which is an internal ping with a payload. Serf agents ack it like any other
-//! ping. A serfling agent responds with an [`NodeReport`]. The response must fit in a packet, so the latest remark of each kind
-//! comes first. Clocks are not synchronized, so all times are ages.
+//! The command sends all members an internal ping whose payload names the *subject*, the member to diagnose. Serf agents only
+//! ack the ping. Each serfling agent is a *reporter*: it responds with a [`Report`] that holds its
+//! [journal](crate::gossip::diagnostics::journal) records about the subject, and its own condition. Clocks are not synchronized,
+//! so all times are ages in milliseconds.
 //!
-//! [`facts`] reduces the reports to a set of facts, and [`causes`] eliminates every cause that the facts contradict. A single
-//! remaining cause is the verdict. If several remain, [`messages`] reports "either A or B" and suggests what to check.
+//! [`diagnose`] turns the reports into [`Finding`]s. A finding separates what was observed from what is inferred:
 //!
-//! | evidence | source |
+//! - Its [`Symptom`] states only what a member saw, such as a refused connection or the subject's own restart.
+//! - Its candidates list every [`Cause`] that fits the symptom. Direct evidence can rule a candidate out, but a guess never
+//!   does. A failed probe implicates both ends, for example, so the observer's network remains a candidate if the observer
+//!   could reach few other members.
+//!
+//! | Module | Responsibility |
 //! |---|---|
-//! | UDP and TCP results before, during and after the failure | the probing members ([`Observation`]s in the gossip journal); suspect messages carry the TCP outcome to all members |
-//! | whether the prober had the same trouble with other members | the prober |
-//! | agent start, host boot, how the previous run ended, stalls and isolation | the agent itself ([`Run`]), once it is reachable |
-//! | leaves, removals, moves, and name or address conflicts | all members |
+//! | `report` | The wire format of a report. |
+//! | `evidence` | Selects the records of the latest incident, and tracks which ones are still unexplained. |
+//! | `detectors` | One function per symptom, in order of directness. |
+//! | `connectivity` | Probe statistics and candidates for a subject that responds only some of the time. |
+//! | `finding`, `messages` | The result, and its text. |
 //!
-//! An agent's report about itself takes precedence over what other members infer. Serf agents send no reports, so their
-//! diagnosis relies on the other sources.
+//! This module performs no I/O. `serf::diagnostics` builds a node's reports, and `cli::why` collects and prints them.
 
-pub(crate) mod causes;
-pub(crate) mod facts;
+mod connectivity;
+mod detectors;
+mod evidence;
+mod finding;
 pub(crate) mod messages;
 mod report;
+#[cfg(test)]
+pub(crate) mod testing;
+#[cfg(test)]
+mod tests;
 
-pub(crate) use self::report::{LastRun, NodeReport, Record, Run};
-use crate::gossip::codec::extension::{Extensions, RecordType, push_record};
-use crate::util::lossless;
+pub(crate) use self::detectors::diagnose;
+pub(crate) use self::evidence::{INCIDENT_WINDOW, LONG_STALL};
+#[cfg(feature = "cli")]
+pub(crate) use self::evidence::{SETTLE_TIME, Span, is_down, is_unresponsive, latest_age};
+#[cfg(any(test, feature = "cli"))]
+pub(crate) use self::finding::{Cause, Finding, Symptom};
+pub(crate) use self::report::{AgentState, Failures, Isolation, LastRun, Record, Report};
+use crate::gossip::codec::extension::{Extensions, RecordType};
 
-/// The name of the query.
+/// The internal query that carries a request for reports.
+#[cfg(any(test, feature = "cli"))]
 pub(crate) const PING_QUERY: &str = "_serf_ping";
 
-/// The query payload that requests diagnostics about the member of this name, or about all failed members if the name is empty.
+/// Encodes a request for reports about `subject`. An empty name requests a summary of all members with problems.
 ///
 /// The payload consists of extension records. A name that exceeds one record continues in the next.
-pub(crate) fn question(name: &str) -> Vec<u8> {
+#[cfg(any(test, feature = "cli"))]
+pub(crate) fn encode_request(subject: &str) -> Vec<u8> {
+    use crate::gossip::codec::extension::push_record;
+
     let mut payload = Vec::new();
-    for part in lossless::to_bytes(name).chunks(u8::MAX.into()) {
-        push_record(&mut payload, RecordType::Diagnose, part);
+    for chunk in crate::util::lossless::to_bytes(subject).chunks(u8::MAX.into()) {
+        push_record(&mut payload, RecordType::Diagnose, chunk);
     }
     if payload.is_empty() {
         push_record(&mut payload, RecordType::Diagnose, &[]);
@@ -43,13 +63,13 @@ pub(crate) fn question(name: &str) -> Vec<u8> {
     payload
 }
 
-/// Whether a payload is a [`question`].
-pub(crate) fn is_question(payload: &[u8]) -> bool {
+/// Whether a query payload is a request for reports.
+pub(crate) fn is_request(payload: &[u8]) -> bool {
     Extensions::new(payload).get(RecordType::Diagnose).is_some()
 }
 
-/// The name in a [`question`]; `None` if the payload is not a question.
-pub(crate) fn subject(payload: &[u8]) -> Option<Vec<u8>> {
-    let parts = Extensions::new(payload).get_all(RecordType::Diagnose);
-    is_question(payload).then(|| parts.flatten().copied().collect())
+/// Returns the subject of a request, or `None` if the payload is not a request.
+pub(crate) fn decode_request(payload: &[u8]) -> Option<Vec<u8>> {
+    let chunks = Extensions::new(payload).get_all(RecordType::Diagnose);
+    is_request(payload).then(|| chunks.flatten().copied().collect())
 }

@@ -1,34 +1,33 @@
 //! A bounded history of failure detection, which `serfling why` collects from all members.
 //!
-//! The journal records degraded probes, suspicions, failures, returns and address changes of members, as well as this node's own
-//! stalls and periods of isolation. Components add a [`Observation`] for each observation. The [`Journal`] stores the notes per member
-//! in chronological order, and has no protocol logic and no clock.
+//! The journal records degraded probes, suspicions, failures, recoveries and address changes of members, as well as this node's
+//! own stalls and periods of isolation. It stores the [`Observation`]s about each member in chronological order, and has no
+//! protocol logic and no clock.
 //!
 //! Invariants:
 //!
-//! - A duplicate of a recent note only increments a counter. While a member has failed or left, this applies to notes of any
-//!   age, so the cause of a failure is kept until the next failure.
-//! - The number of notes per member is bounded.
-//! - Notes about unverified members, which may be spoofed, never evict other notes.
+//! - A repeated observation is coalesced into the existing entry, but never across a membership change. While a member is down,
+//!   entries of any age are coalesced, so the evidence of its failure is not pushed out.
+//! - The number of entries per member and the total memory are bounded.
+//! - Observations about unverified members, which may be spoofed, never evict other entries.
 
 use std::collections::{HashMap, VecDeque};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
 use crate::model::NodeName;
 
-/// Memory limit for all notes, in bytes.
-const BYTES_MAX: usize = 64 * 1024;
-/// Maximum number of notes per member.
-pub const NOTES_PER_MEMBER: usize = 48;
-/// Size in bytes from which packet loss may be caused by an MTU problem.
-pub const LARGE_BYTES: u32 = 400;
-/// The window in which duplicate notes are coalesced. There is no limit for a member that has failed or left.
-const REPEATED_WITHIN: Duration = Duration::from_secs(60);
-/// Problems within this interval of each other are considered correlated.
-pub const TOGETHER: Duration = Duration::from_secs(30);
+/// Memory limit for all entries, in bytes.
+const MEMORY_BYTES_MAX: usize = 64 * 1024;
+pub const ENTRIES_PER_MEMBER_MAX: usize = 48;
+/// Size from which the loss of a packet may be caused by an MTU problem.
+pub const LARGE_PACKET_BYTES: u32 = 400;
+/// Repeated observations about a live member are coalesced if they are at most this far apart.
+const COALESCE_WINDOW: Duration = Duration::from_secs(60);
+/// Problems with different members that are at most this far apart may have a common cause.
+const CORRELATION_WINDOW: Duration = Duration::from_secs(30);
 
 /// The outcome of an attempt to reach a node over TCP.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -80,8 +79,8 @@ impl TcpOutcome {
 
     /// The outcome with this code; [`NotAttempted`](Self::NotAttempted) if the code is unknown.
     pub(crate) fn from_code(code: u8) -> Self {
-        let found = Self::CODES.into_iter().find(|(_, known)| *known == code);
-        found.map_or(Self::NotAttempted, |(outcome, _)| outcome)
+        let entry = Self::CODES.into_iter().find(|entry| entry.1 == code);
+        entry.map_or(Self::NotAttempted, |(outcome, _)| outcome)
     }
 }
 
@@ -106,7 +105,7 @@ pub enum AckPath {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DegradedProbe {
     /// How the probe was eventually acked.
-    pub answer: AckPath,
+    pub ack: AckPath,
     /// The outcome of the TCP ping.
     pub tcp: TcpOutcome,
     /// The members that were asked for an indirect probe.
@@ -118,7 +117,7 @@ pub struct DegradedProbe {
 impl DegradedProbe {
     /// Whether the packet is large enough for an MTU problem to explain the loss.
     pub const fn is_large(&self) -> bool {
-        self.packet_bytes >= LARGE_BYTES
+        self.packet_bytes >= LARGE_PACKET_BYTES
     }
 }
 
@@ -128,7 +127,7 @@ pub enum Observation {
     /// A probe of the member needed the fallback.
     #[serde(rename = "p")]
     DegradedProbe(Box<DegradedProbe>),
-    /// A probe was acked directly again. Holds the size of the ping's packet in bytes.
+    /// A probe was acked directly after a degraded probe or a failure. Holds the size of the ping's packet in bytes.
     #[serde(rename = "d")]
     DirectAck(u32),
     /// A push/pull with the member failed.
@@ -152,7 +151,7 @@ pub enum Observation {
     /// The member was removed by a command on this node.
     #[serde(rename = "C")]
     RemovedLocally,
-    /// The member returned.
+    /// The member is alive again after a failure, leave or removal.
     #[serde(rename = "B")]
     Recovered,
     /// A join intent arrived after the node had been a member for this many milliseconds: the node rejoined, or the message was
@@ -165,9 +164,9 @@ pub enum Observation {
     /// Nodes at both addresses claim the member's name.
     #[serde(rename = "N")]
     NameConflict(Box<(SocketAddr, SocketAddr)>),
-    /// The member does not ack, but pings this node from this address.
+    /// The member is suspected or down, but pings this node from this address.
     #[serde(rename = "h")]
-    PingFrom(IpAddr),
+    PingFrom(SocketAddr),
     /// Pings for the member arrive at this node, which has taken over the address.
     #[serde(rename = "w")]
     MisdirectedPing,
@@ -177,70 +176,60 @@ pub enum Observation {
     /// Neither the probe target nor any relay responded to this node. Holds whether pings arrived in the meantime.
     #[serde(rename = "q")]
     Isolated(bool),
+    /// Traffic from the member's address had a different encryption key or label. The journal does not store this observation:
+    /// reports derive it from the [`Rejections`](super::rejections::Rejections).
+    #[serde(rename = "k")]
+    Undecryptable,
 }
 
 impl Observation {
-    /// Whether the note is a membership change. Earlier notes belong to a different incident.
-    pub const fn is_change(&self) -> bool {
-        matches!(
-            self,
-            Self::Failed(_)
-                | Self::Left
-                | Self::Removed
-                | Self::Recovered
-                | Self::AddressChanged(_)
-        )
-    }
-
-    /// Whether the note records a failure, leave or removal.
-    const fn is_end(&self) -> bool {
+    /// Whether the member failed, left or was removed.
+    pub const fn is_departure(&self) -> bool {
         matches!(self, Self::Failed(_) | Self::Left | Self::Removed)
     }
 
-    /// Whether the note records a degraded probe or a failure.
-    const fn is_degraded(&self) -> bool {
-        matches!(self, Self::DegradedProbe(_) | Self::Failed(_))
-    }
-
-    /// Whether the note records a problem rather than a recovery.
-    pub const fn is_trouble(&self) -> bool {
+    /// Whether the observation records a problem rather than a recovery.
+    pub const fn is_problem(&self) -> bool {
         !matches!(
             self,
             Self::DirectAck(_) | Self::Recovered | Self::JoinIntent(_) | Self::Refuted
         )
     }
 
-    /// Merges a newer note into this note if they are equivalent. Returns whether the notes were merged.
-    fn absorb(&mut self, newer: &Self) -> bool {
+    const fn is_membership_change(&self) -> bool {
+        self.is_departure() || matches!(self, Self::Recovered | Self::AddressChanged(_))
+    }
+
+    const fn is_degraded(&self) -> bool {
+        matches!(self, Self::DegradedProbe(_) | Self::Failed(_))
+    }
+
+    /// Merges a newer observation into this one if they are equivalent. Returns whether it did.
+    fn try_coalesce(&mut self, newer: &Self) -> bool {
         match (self, newer) {
             (Self::DegradedProbe(probe), Self::DegradedProbe(newer))
-                if (probe.answer, probe.tcp) == (newer.answer, newer.tcp)
+                if (probe.ack, probe.tcp) == (newer.ack, newer.tcp)
                     && probe.is_large() == newer.is_large() =>
             {
                 probe.clone_from(newer);
-                true
             }
-            (Self::DirectAck(most), Self::DirectAck(newer))
-            | (Self::Stalled(most), Self::Stalled(newer))
-            | (Self::JoinIntent(most), Self::JoinIntent(newer)) => {
-                *most = (*most).max(*newer);
-                true
-            }
-            (Self::Isolated(heard), Self::Isolated(newer)) => {
-                *heard |= newer;
-                true
-            }
-            (note, newer) => !note.is_change() && note == newer,
+            (Self::DirectAck(max), Self::DirectAck(newer))
+            | (Self::Stalled(max), Self::Stalled(newer))
+            | (Self::JoinIntent(max), Self::JoinIntent(newer)) => *max = (*max).max(*newer),
+            (Self::Isolated(is_pinged), Self::Isolated(newer)) => *is_pinged |= newer,
+            // Source addresses can be spoofed, so they must not create an entry each.
+            (Self::PingFrom(source), Self::PingFrom(newer)) => *source = *newer,
+            (older, newer) => return !older.is_membership_change() && older == newer,
         }
+        true
     }
 
-    /// Heap usage in bytes.
-    fn held(&self) -> usize {
+    fn heap_bytes(&self) -> usize {
         match self {
             Self::DegradedProbe(probe) => {
-                let names = probe.relays.iter();
-                let names = names.map(|name| size_of::<Box<str>>() + name.len());
-                size_of::<DegradedProbe>() + names.sum::<usize>()
+                let relays = probe.relays.iter();
+                let relay_bytes = relays.map(|name| size_of::<Box<str>>() + name.len());
+                size_of::<DegradedProbe>() + relay_bytes.sum::<usize>()
             }
             Self::Suspected(name, _) | Self::Failed(Some(name)) => name.len(),
             Self::AddressChanged(_) | Self::NameConflict(_) => {
@@ -251,161 +240,182 @@ impl Observation {
     }
 }
 
-/// A note with its timestamps and repeat count.
+/// An observation with its timestamps and repeat count.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// The member that the note describes.
-    pub about: NodeName,
     /// Time of the first occurrence.
-    pub first: Instant,
+    pub first_at: Instant,
     /// Time of the latest occurrence.
-    pub last: Instant,
+    pub last_at: Instant,
     /// Number of occurrences.
     pub count: u32,
-    /// The observation.
-    pub note: Observation,
+    pub observation: Observation,
 }
 
 impl Entry {
-    fn held(&self) -> usize {
-        size_of::<Self>() + self.about.len() + self.note.held()
+    /// Includes the member's name and its slot in the eviction queue.
+    fn memory_bytes(&self, member: &str) -> usize {
+        size_of::<Self>() + size_of::<NodeName>() + member.len() + self.observation.heap_bytes()
     }
 }
 
-/// The notes that this node has recorded.
+/// The observations of this node.
 #[derive(Debug, Default)]
 pub struct Journal {
-    /// The notes about each member, the oldest first.
+    /// The entries about each member, oldest first.
     entries: HashMap<NodeName, VecDeque<Entry>>,
-    /// The eviction queue. A member appears once per note, and loses its oldest note on reaching the front.
-    turns: VecDeque<NodeName>,
-    /// The time of each member's latest degraded probe or failure, sorted.
-    hard: VecDeque<Instant>,
-    /// Memory of all entries, in bytes.
-    held: usize,
+    /// A member appears once per entry, and loses its oldest entry on reaching the front.
+    eviction_queue: VecDeque<NodeName>,
+    /// [`last_degraded_at`](Self::last_degraded_at) of every member, sorted, so that a time range can be counted by binary search.
+    degraded_times: VecDeque<Instant>,
+    memory_bytes: usize,
 }
 
 impl Journal {
-    /// Adds a note. If the journal is full, a note about a verified member evicts the oldest notes, and any other note is
-    /// dropped.
+    /// Adds an observation. If the journal is full, an observation about a verified member evicts the oldest entries, and any
+    /// other observation is dropped.
     pub(crate) fn add(
         &mut self,
         now: Instant,
-        about: &NodeName,
+        member: &NodeName,
         is_verified: bool,
-        note: Observation,
+        observation: Observation,
     ) {
-        let hard_before = self.latest_degraded(about);
-        let is_gone = self.is_gone(about);
-        let known = self.entries.get_mut(about).into_iter().flatten().rev();
-        let mut known = known.take_while(|entry| !entry.note.is_change());
-        let is_recent = |entry: &&mut Entry| is_gone || now <= entry.last + REPEATED_WITHIN;
-        let repeated = known.find_map(|entry| {
-            let before = entry.held();
-            let repeats = is_recent(&entry) && entry.note.absorb(&note);
-            repeats.then_some((before, entry))
-        });
-        if let Some((before, entry)) = repeated {
-            (entry.last, entry.count) = (now, entry.count.saturating_add(1));
-            self.held = self.held - before + entry.held();
-            self.update_degraded(about, hard_before);
+        if self.try_coalesce(now, member, &observation) {
             return;
         }
         let entry = Entry {
-            about: about.clone(),
-            first: now,
-            last: now,
+            first_at: now,
+            last_at: now,
             count: 1,
-            note,
+            observation,
         };
-        let room = BYTES_MAX.saturating_sub(entry.held());
-        if self.held > room && !is_verified {
+        let entry_bytes = entry.memory_bytes(member);
+        let limit = MEMORY_BYTES_MAX.saturating_sub(entry_bytes);
+        if self.memory_bytes > limit && !is_verified {
             return;
         }
-        let is_full = |entries: &VecDeque<Entry>| entries.len() >= NOTES_PER_MEMBER;
-        if self.entries.get(about).is_some_and(is_full) {
-            // The new note inherits the slot in the eviction queue.
-            self.remove_oldest(about);
+        let entry_count = self.entries.get(member).map_or(0, VecDeque::len);
+        if entry_count >= ENTRIES_PER_MEMBER_MAX {
+            // The new entry inherits the slot in the eviction queue.
+            self.evict_oldest(member);
         } else {
-            self.turns.push_back(about.clone());
+            self.eviction_queue.push_back(member.clone());
         }
-        while self.held > room
-            && let Some(next) = self.turns.pop_front()
+        while self.memory_bytes > limit
+            && let Some(victim) = self.eviction_queue.pop_front()
         {
-            self.remove_oldest(&next);
+            self.evict_oldest(&victim);
         }
-        self.held += entry.held();
-        let hard_before = self.latest_degraded(about);
-        // Most members have a single note, and the default growth would allocate four.
-        let entries = self.entries.entry(about.clone());
-        let entries = entries.or_insert_with(|| VecDeque::with_capacity(1));
-        entries.push_back(entry);
-        self.update_degraded(about, hard_before);
+        self.memory_bytes += entry_bytes;
+        let previous = self.last_degraded_at(member);
+        self.entries
+            .entry(member.clone())
+            // Most members have a single entry, and the default growth would allocate four.
+            .or_insert_with(|| VecDeque::with_capacity(1))
+            .push_back(entry);
+        self.update_degraded_time(member, previous);
     }
 
-    fn remove_oldest(&mut self, about: &NodeName) {
-        let hard_before = self.latest_degraded(about);
-        let Some(entries) = self.entries.get_mut(about) else {
+    /// Merges the observation into an equivalent entry, if there is one. Returns whether it did.
+    fn try_coalesce(&mut self, now: Instant, member: &NodeName, observation: &Observation) -> bool {
+        let previous = self.last_degraded_at(member);
+        let has_departed = self.has_departed(member);
+        let candidates = (self.entries.get_mut(member).into_iter().flatten().rev())
+            .take_while(|entry| !entry.observation.is_membership_change())
+            .filter(|entry| has_departed || now <= entry.last_at + COALESCE_WINDOW);
+        for entry in candidates {
+            let old_bytes = entry.observation.heap_bytes();
+            if entry.observation.try_coalesce(observation) {
+                entry.last_at = now;
+                entry.count = entry.count.saturating_add(1);
+                self.memory_bytes = self.memory_bytes - old_bytes + entry.observation.heap_bytes();
+                self.update_degraded_time(member, previous);
+                return true;
+            }
+        }
+        false
+    }
+
+    fn evict_oldest(&mut self, member: &NodeName) {
+        let previous = self.last_degraded_at(member);
+        let Some(entries) = self.entries.get_mut(member) else {
             return;
         };
-        self.held -= entries.pop_front().map_or(0, |entry| entry.held());
+        let evicted = entries.pop_front();
+        self.memory_bytes -= evicted.map_or(0, |entry| entry.memory_bytes(member));
         if entries.is_empty() {
-            self.entries.remove(about);
+            self.entries.remove(member);
         }
-        self.update_degraded(about, hard_before);
+        self.update_degraded_time(member, previous);
+    }
+
+    /// Updates `degraded_times` after a member's entries have changed.
+    fn update_degraded_time(&mut self, member: &str, previous: Option<Instant>) {
+        let current = self.last_degraded_at(member);
+        if previous == current {
+            return;
+        }
+        if let Some(at) = previous
+            && let Ok(index) = self.degraded_times.binary_search(&at)
+        {
+            self.degraded_times.remove(index);
+        }
+        if let Some(at) = current {
+            let index = self.degraded_times.partition_point(|other| *other <= at);
+            self.degraded_times.insert(index, at);
+        }
+    }
+
+    /// The entries about a member, oldest first.
+    pub fn entries(&self, member: &str) -> impl DoubleEndedIterator<Item = &Entry> {
+        self.entries.get(member).into_iter().flatten()
     }
 
     /// The time of a member's latest degraded probe or failure.
-    pub fn latest_degraded(&self, about: &str) -> Option<Instant> {
-        let hard = self.about(about).filter(|entry| entry.note.is_degraded());
-        hard.map(|entry| entry.last).max()
+    pub fn last_degraded_at(&self, member: &str) -> Option<Instant> {
+        self.last_at(member, Observation::is_degraded)
     }
 
-    /// Updates `hard` after a member's notes have changed.
-    fn update_degraded(&mut self, about: &str, before: Option<Instant>) {
-        let after = self.latest_degraded(about);
-        if before == after {
-            return;
-        }
-        if let Some(at) = before
-            && let Ok(place) = self.hard.binary_search(&at)
-        {
-            self.hard.remove(place);
-        }
-        if let Some(at) = after {
-            let place = self.hard.partition_point(|other| *other <= at);
-            self.hard.insert(place, at);
-        }
+    /// Whether no [`Observation::DirectAck`] has followed a member's latest degraded probe or failure yet.
+    pub fn is_degraded(&self, member: &str) -> bool {
+        self.last_degraded_at(member).is_some_and(|degraded_at| {
+            let acked_at = self.last_at(member, |observation| {
+                matches!(observation, Observation::DirectAck(_))
+            });
+            acked_at.is_none_or(|acked_at| acked_at < degraded_at)
+        })
     }
 
-    /// Whether the latest recorded change of a member is a failure, leave or removal.
-    pub fn is_gone(&self, name: &str) -> bool {
-        let mut changes = self
-            .about(name)
-            .rev()
-            .filter(|entry| entry.note.is_change());
-        changes.next().is_some_and(|entry| entry.note.is_end())
+    fn last_at(&self, member: &str, predicate: fn(&Observation) -> bool) -> Option<Instant> {
+        self.entries(member)
+            .filter(|entry| predicate(&entry.observation))
+            .map(|entry| entry.last_at)
+            .max()
     }
 
-    /// The notes about a member, the oldest first.
-    pub fn about(&self, name: &str) -> impl DoubleEndedIterator<Item = &Entry> {
-        self.entries.get(name).into_iter().flatten()
+    /// Whether a member's latest membership change is a failure, leave or removal.
+    pub fn has_departed(&self, member: &str) -> bool {
+        self.entries(member)
+            .rfind(|entry| entry.observation.is_membership_change())
+            .is_some_and(|entry| entry.observation.is_departure())
     }
 
-    /// Number of other members whose latest degraded probe or failure was close to `at`.
-    pub fn others_degraded(&self, name: &str, at: Instant) -> usize {
-        let until = at + TOGETHER;
-        let is_before = |other: Instant| other + TOGETHER < at;
-        let end = self.hard.partition_point(|other| *other <= until);
-        let count = end - self.hard.partition_point(|other| is_before(*other));
-        let own = self.latest_degraded(name);
-        let is_counted = own.is_some_and(|own| own <= until && !is_before(own));
-        count - usize::from(is_counted)
+    /// Number of members other than `except` whose latest degraded probe or failure was within [`CORRELATION_WINDOW`] of `at`.
+    pub fn degraded_count_around(&self, at: Instant, except: &str) -> usize {
+        let is_too_early = |other: &Instant| *other + CORRELATION_WINDOW < at;
+        let is_too_late = |other: &Instant| *other > at + CORRELATION_WINDOW;
+        let start = self.degraded_times.partition_point(is_too_early);
+        let end = (self.degraded_times).partition_point(|other| !is_too_late(other));
+        let is_counted = self
+            .last_degraded_at(except)
+            .is_some_and(|other| !is_too_early(&other) && !is_too_late(&other));
+        end - start - usize::from(is_counted)
     }
 
     /// Memory usage in bytes.
-    pub const fn held(&self) -> usize {
-        self.held
+    pub const fn memory_bytes(&self) -> usize {
+        self.memory_bytes
     }
 }
 
@@ -413,99 +423,92 @@ impl Journal {
 mod tests {
     use super::*;
 
-    fn probed(answer: AckPath, packet_bytes: u32) -> Observation {
+    fn degraded_probe(ack: AckPath, packet_bytes: u32) -> Observation {
         Observation::DegradedProbe(Box::new(DegradedProbe {
-            answer,
+            ack,
             tcp: TcpOutcome::Refused,
             relays: vec!["n4".into()],
             packet_bytes,
         }))
     }
 
-    fn counts(journal: &Journal, name: &str) -> Vec<u32> {
-        journal.about(name).map(|entry| entry.count).collect()
+    fn counts(journal: &Journal, member: &str) -> Vec<u32> {
+        journal.entries(member).map(|entry| entry.count).collect()
     }
 
     #[test]
-    fn duplicate_notes_are_coalesced() {
+    fn repeated_observations_are_coalesced() {
         let (mut journal, mut now) = (Journal::default(), Instant::now());
         let [n2, n3]: [NodeName; 2] = ["n2".into(), "n3".into()];
         for bytes in [90, 1200, 80] {
             now += Duration::from_secs(1);
-            journal.add(now, &n3, true, probed(AckPath::Relayed, bytes));
+            journal.add(now, &n3, true, degraded_probe(AckPath::Relayed, bytes));
             journal.add(now, &n3, true, Observation::DirectAck(bytes));
-            journal.add(now, &n2, true, probed(AckPath::None, bytes));
+            journal.add(now, &n2, true, degraded_probe(AckPath::None, bytes));
         }
         // Losses of large and small packets are recorded separately.
         assert_eq!(counts(&journal, "n3"), [2, 3, 1]);
-        let notes: Vec<_> = journal.about("n3").map(|entry| &entry.note).collect();
-        let [small, large] = [80, 1200].map(|bytes| probed(AckPath::Relayed, bytes));
-        assert_eq!(notes, [&small, &Observation::DirectAck(1200), &large]);
-        assert_eq!(journal.others_degraded("n3", now), 1);
-        for far in [now + 2 * TOGETHER, now.checked_sub(2 * TOGETHER).unwrap()] {
-            assert_eq!(journal.others_degraded("n3", far), 0);
+        let observations: Vec<_> = journal.entries("n3").map(|e| &e.observation).collect();
+        let [small, large] = [80, 1200].map(|bytes| degraded_probe(AckPath::Relayed, bytes));
+        assert_eq!(
+            observations,
+            [&small, &Observation::DirectAck(1200), &large]
+        );
+        assert!(journal.is_degraded("n2") && !journal.is_degraded("n3"));
+        assert_eq!(journal.degraded_count_around(now, "n3"), 1);
+        let offset = 2 * CORRELATION_WINDOW;
+        for distant in [now + offset, now.checked_sub(offset).unwrap()] {
+            assert_eq!(journal.degraded_count_around(distant, "n3"), 0);
         }
-        // After a membership change or the coalescing window, a duplicate gets a new entry.
+        // After a membership change or the coalescing window, a repetition gets a new entry.
         journal.add(now, &n3, true, Observation::Recovered);
         journal.add(now, &n3, true, Observation::DirectAck(1));
-        journal.add(
-            now + 2 * REPEATED_WITHIN,
-            &n3,
-            true,
-            Observation::DirectAck(1),
-        );
+        now += 2 * COALESCE_WINDOW;
+        journal.add(now, &n3, true, Observation::DirectAck(1));
         assert_eq!(counts(&journal, "n3"), [2, 3, 1, 1, 1, 1]);
-        let held = journal.entries.values().flatten().map(Entry::held);
-        assert_eq!(journal.held(), held.sum::<usize>());
+        let entries = journal.entries.values().flatten();
+        let total: usize = entries.map(|entry| entry.memory_bytes("nX")).sum();
+        assert_eq!(journal.memory_bytes(), total);
     }
 
     #[test]
-    fn failure_is_kept_until_next_failure() {
+    fn evidence_of_failure_is_kept_while_member_is_down() {
         let (mut journal, mut now) = (Journal::default(), Instant::now());
         let n3: NodeName = "n3".into();
-        journal.add(now, &n3, true, probed(AckPath::None, 80));
+        journal.add(now, &n3, true, degraded_probe(AckPath::None, 80));
         journal.add(now, &n3, true, Observation::Failed(None));
-        for _ in 0..1000 {
-            now += 2 * REPEATED_WITHIN;
-            journal.add(
-                now,
-                &n3,
-                true,
-                Observation::PushPullFailed(TcpOutcome::ConnectFailed),
-            );
+        for port in 0..1000 {
+            now += 2 * COALESCE_WINDOW;
+            let source = SocketAddr::from(([10, 0, 0, 3], port));
+            journal.add(now, &n3, true, Observation::PingFrom(source));
         }
         assert_eq!(counts(&journal, "n3"), [1, 1, 1000]);
         journal.add(now, &n3, true, Observation::Recovered);
         journal.add(now, &n3, true, Observation::DirectAck(1));
-        journal.add(
-            now + 2 * REPEATED_WITHIN,
-            &n3,
-            true,
-            Observation::DirectAck(1),
-        );
+        now += 2 * COALESCE_WINDOW;
+        journal.add(now, &n3, true, Observation::DirectAck(1));
         assert_eq!(counts(&journal, "n3"), [1, 1, 1000, 1, 1, 1]);
     }
 
     #[test]
-    fn flapping_and_spoofed_members_evict_no_other_notes() {
+    fn flapping_and_spoofed_members_evict_no_other_entries() {
         let (mut journal, now) = (Journal::default(), Instant::now());
-        let quiet: NodeName = "quiet".into();
-        journal.add(now, &quiet, true, Observation::Left);
+        journal.add(now, &"quiet".into(), true, Observation::Left);
         for _ in 0..10_000 {
-            journal.add(now, &"flaps".into(), true, Observation::Recovered);
+            journal.add(now, &"flapping".into(), true, Observation::Recovered);
         }
-        assert_eq!(counts(&journal, "flaps").len(), NOTES_PER_MEMBER);
+        assert_eq!(counts(&journal, "flapping").len(), ENTRIES_PER_MEMBER_MAX);
         for number in 0..10_000 {
-            let invented = format!("x{number}").into();
-            journal.add(now, &invented, false, Observation::Failed(None));
+            let spoofed = format!("x{number}").into();
+            journal.add(now, &spoofed, false, Observation::Failed(None));
         }
         assert_eq!(counts(&journal, "quiet"), [1]);
-        assert!(journal.held() <= BYTES_MAX && journal.held() > BYTES_MAX / 2);
+        assert!((MEMORY_BYTES_MAX / 2..=MEMORY_BYTES_MAX).contains(&journal.memory_bytes()));
         for number in 0..10_000 {
-            let real = format!("r{number}").into();
-            journal.add(now, &real, true, Observation::Failed(None));
+            let verified = format!("r{number}").into();
+            journal.add(now, &verified, true, Observation::Failed(None));
         }
         assert_eq!(counts(&journal, "quiet"), [0; 0]);
-        assert!(journal.held() <= BYTES_MAX);
+        assert!(journal.memory_bytes() <= MEMORY_BYTES_MAX);
     }
 }

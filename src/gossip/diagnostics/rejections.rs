@@ -4,19 +4,37 @@
 //! is added to a remainder. Heavy hitters therefore stay visible.
 
 use std::net::{IpAddr, SocketAddr};
+use std::time::Instant;
 
 use crate::gossip::codec::stream::StreamError;
 
 /// Maximum number of entries that are counted separately.
 const ENTRIES_MAX: usize = 32;
 
-/// Transport labels. `PACKET` also covers individual messages within a packet.
-pub(crate) const PACKET: &str = "packet";
-pub(crate) const STREAM: &str = "stream";
+/// How the rejected input arrived.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Transport {
+    /// A UDP packet, or one message within a packet.
+    Packet,
+    /// A TCP stream.
+    Stream,
+}
+
+impl Transport {
+    /// The name in `stats` and metrics.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Packet => "packet",
+            Self::Stream => "stream",
+        }
+    }
+}
 
 /// Why a packet or stream was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reason {
+#[non_exhaustive]
+pub enum Reason {
     /// The sender is outside the allowed networks, or mistakes this node for a node of another cluster.
     NotAllowed,
     /// The label belongs to a different cluster.
@@ -36,8 +54,8 @@ pub(crate) enum Reason {
 }
 
 impl Reason {
-    /// Name for logs and `stats`.
-    const fn as_str(self) -> &'static str {
+    /// The name in `stats` and metrics.
+    pub const fn name(self) -> &'static str {
         match self {
             Self::NotAllowed => "not_allowed",
             Self::Label => "label",
@@ -48,6 +66,21 @@ impl Reason {
             Self::TooMany => "too_many",
             Self::Unfinished => "unfinished",
         }
+    }
+
+    /// The inverse of [`name`](Self::name), for clients that read `stats`.
+    pub fn from_name(name: &str) -> Option<Self> {
+        let all = [
+            Self::NotAllowed,
+            Self::Label,
+            Self::Decrypt,
+            Self::Checksum,
+            Self::Malformed,
+            Self::TooLarge,
+            Self::TooMany,
+            Self::Unfinished,
+        ];
+        all.into_iter().find(|reason| reason.name() == name)
     }
 
     /// Classifies a stream error.
@@ -66,91 +99,115 @@ impl Reason {
     }
 }
 
-/// The sender, `packet` or `stream`, and the reason.
-type Refused = (IpAddr, &'static str, &'static str);
+/// The input that was rejected from one source, on one transport, for one reason.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Rejection {
+    /// The sender's address, which may be spoofed.
+    pub source: IpAddr,
+    /// How the input arrived.
+    pub transport: Transport,
+    /// Why the input was rejected.
+    pub reason: Reason,
+    /// Number of packets, messages or streams.
+    pub count: u64,
+    /// Time of the first occurrence.
+    pub first_at: Instant,
+    /// Time of the latest occurrence.
+    pub last_at: Instant,
+}
 
 /// Counts of rejected packets and streams.
 #[derive(Debug, Default)]
 pub struct Rejections {
-    entries: Vec<(Refused, u64)>,
-    others: u64,
+    entries: Vec<Rejection>,
+    evicted_count: u64,
 }
 
 impl Rejections {
     /// Counts a rejected packet or stream.
-    pub(crate) fn add(&mut self, from: SocketAddr, transport: &'static str, reason: Reason) {
-        let what = (from.ip().to_canonical(), transport, reason.as_str());
-        let known = self.entries.iter_mut().find(|(known, _)| *known == what);
-        if let Some((_, count)) = known {
-            *count += 1;
+    pub(crate) fn add(
+        &mut self,
+        now: Instant,
+        from: SocketAddr,
+        transport: Transport,
+        reason: Reason,
+    ) {
+        let source = from.ip().to_canonical();
+        let existing = self.entries.iter_mut().find(|entry| {
+            entry.source == source && entry.transport == transport && entry.reason == reason
+        });
+        if let Some(entry) = existing {
+            entry.count += 1;
+            entry.last_at = now;
             return;
         }
-        let entries = self.entries.iter().enumerate();
         if self.entries.len() >= ENTRIES_MAX
-            && let Some((at, _)) = entries.min_by_key(|(_, (_, count))| *count)
+            && let Some((index, _)) = self.iter().enumerate().min_by_key(|(_, entry)| entry.count)
         {
-            self.others += self.entries.swap_remove(at).1;
+            self.evicted_count += self.entries.swap_remove(index).count;
         }
-        self.entries.push((what, 1));
+        self.entries.push(Rejection {
+            source,
+            transport,
+            reason,
+            count: 1,
+            first_at: now,
+            last_at: now,
+        });
     }
 
-    /// Visits all counts in no particular order. The last one, without a source, is the remainder.
-    pub fn visit(&self, mut visit: impl FnMut(Option<Refused>, u64)) {
-        for (what, count) in &self.entries {
-            visit(Some(*what), *count);
-        }
-        if self.others > 0 {
-            visit(None, self.others);
-        }
+    /// The entries, in no particular order.
+    pub fn iter(&self) -> impl Iterator<Item = &Rejection> {
+        self.entries.iter()
+    }
+
+    /// The sum of the counts of all evicted entries.
+    pub const fn evicted_count(&self) -> u64 {
+        self.evicted_count
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
-    fn shown(rejections: &Rejections) -> Vec<(String, u64)> {
-        let mut shown = Vec::new();
-        rejections.visit(|what, count| {
-            let name = what.map_or_else(String::new, |(source, transport, reason)| {
-                format!("{source} {transport} {reason}")
-            });
-            shown.push((name, count));
-        });
-        shown
-    }
-
     #[test]
-    fn counts_are_kept_per_source_and_reason() {
-        let mut rejections = Rejections::default();
-        let [a, b] = [1, 2].map(|last| SocketAddr::from(([10, 0, 0, last], 7946)));
-        rejections.add(a, PACKET, Reason::Decrypt);
-        rejections.add(a, PACKET, Reason::Decrypt);
-        rejections.add(a, STREAM, Reason::Decrypt);
-        rejections.add(b, PACKET, Reason::Label);
+    fn counts_are_kept_per_source_transport_and_reason() {
+        let (mut rejections, start) = (Rejections::default(), Instant::now());
+        let later = start + Duration::from_secs(1);
+        let [a, b] = [1, 2].map(|octet| SocketAddr::from(([10, 0, 0, octet], 7946)));
+        rejections.add(start, a, Transport::Packet, Reason::Decrypt);
+        rejections.add(later, a, Transport::Packet, Reason::Decrypt);
+        rejections.add(later, a, Transport::Stream, Reason::Decrypt);
+        rejections.add(later, b, Transport::Packet, Reason::Label);
+        let entries: Vec<_> = rejections
+            .iter()
+            .map(|entry| (entry.source, entry.count, entry.first_at, entry.last_at))
+            .collect();
         let expected = [
-            ("10.0.0.1 packet decrypt", 2),
-            ("10.0.0.1 stream decrypt", 1),
-            ("10.0.0.2 packet label", 1),
+            (a.ip(), 2, start, later),
+            (a.ip(), 1, later, later),
+            (b.ip(), 1, later, later),
         ];
-        assert_eq!(
-            shown(&rejections),
-            expected.map(|(name, count)| (name.to_owned(), count))
-        );
+        assert_eq!(entries, expected);
     }
 
     #[test]
     fn spoofed_sources_do_not_evict_heavy_hitter() {
-        let mut rejections = Rejections::default();
-        let loud = SocketAddr::from(([10, 0, 0, 1], 7946));
+        let (mut rejections, now) = (Rejections::default(), Instant::now());
+        let heavy_hitter = SocketAddr::from(([10, 0, 0, 1], 7946));
         for number in 0..10_000u32 {
-            rejections.add(loud, PACKET, Reason::Decrypt);
-            let invented = SocketAddr::from((number.to_be_bytes(), 7946));
-            rejections.add(invented, PACKET, Reason::Malformed);
+            rejections.add(now, heavy_hitter, Transport::Packet, Reason::Decrypt);
+            let spoofed = SocketAddr::from((number.to_be_bytes(), 7946));
+            rejections.add(now, spoofed, Transport::Packet, Reason::Malformed);
         }
-        let shown = shown(&rejections);
-        assert_eq!(shown.len(), ENTRIES_MAX + 1);
-        assert!(shown.contains(&("10.0.0.1 packet decrypt".to_owned(), 10_000)));
-        assert_eq!(shown.iter().map(|(_, count)| count).sum::<u64>(), 20_000);
+        assert_eq!(rejections.iter().count(), ENTRIES_MAX);
+        let largest = rejections.iter().max_by_key(|entry| entry.count).unwrap();
+        assert_eq!((largest.source, largest.count), (heavy_hitter.ip(), 10_000));
+        let listed: u64 = rejections.iter().map(|entry| entry.count).sum();
+        assert_eq!(listed + rejections.evicted_count(), 20_000);
     }
 }

@@ -46,14 +46,8 @@ pub(crate) struct Paths {
 }
 
 impl Paths {
-    /// Records how a probe was acked. Returns the previous UDP status of the path.
-    pub(crate) fn handle_probe(
-        &mut self,
-        name: &NodeName,
-        addr: SocketAddr,
-        packets: Packets,
-    ) -> Packets {
-        let all_got_lost = self.in_a_row >= TCP_ONLY_THRESHOLD;
+    /// Records how a probe was acked.
+    pub(crate) fn handle_probe(&mut self, name: &NodeName, addr: SocketAddr, packets: Packets) {
         self.in_a_row = match packets {
             Packets::Lost => self.in_a_row.saturating_add(1),
             Packets::Arrive | Packets::Detour => 0,
@@ -63,10 +57,9 @@ impl Paths {
                 Packets::Detour => path.detours.saturating_add(1),
                 Packets::Arrive | Packets::Lost => 0,
             };
-            std::mem::replace(&mut path.packets, packets)
+            path.packets = packets;
         };
-        let before = self.change(name, addr, change);
-        if all_got_lost { Packets::Lost } else { before }
+        self.change(name, addr, change);
     }
 
     /// Records a push/pull that succeeded or received no response.
@@ -74,12 +67,7 @@ impl Paths {
         self.change(name, addr, |path| path.no_streams = !answered);
     }
 
-    fn change<R>(
-        &mut self,
-        name: &NodeName,
-        addr: SocketAddr,
-        change: impl FnOnce(&mut Path) -> R,
-    ) -> R {
+    fn change(&mut self, name: &NodeName, addr: SocketAddr, change: impl FnOnce(&mut Path)) {
         let mut path = self.broken.remove(&addr).unwrap_or_else(|| Path {
             name: name.clone(),
             packets: Packets::Arrive,
@@ -87,11 +75,10 @@ impl Paths {
             heard: false,
             no_streams: false,
         });
-        let result = change(&mut path);
+        change(&mut path);
         if path.packets != Packets::Arrive || path.no_streams {
             self.broken.insert(addr, path);
         }
-        result
     }
 
     /// Handles a packet from this address.
@@ -164,10 +151,8 @@ mod tests {
     fn path_stays_broken_until_direct_udp_ack() {
         let mut paths = Paths::default();
         let name = "n2".into();
-        let mut before = Packets::Arrive;
         for packets in [Packets::Lost, Packets::Detour, Packets::Arrive] {
-            assert_eq!(paths.handle_probe(&name, addr(2), packets), before);
-            before = packets;
+            paths.handle_probe(&name, addr(2), packets);
             assert_eq!(paths.packets_to(addr(2)), packets);
             assert_eq!(paths.packets_to(addr(3)), Packets::Arrive);
         }

@@ -66,7 +66,7 @@ impl Probe {
     fn note(&self, cx: &mut Context, members: &Members, answer: AckPath) {
         if let Some(fallback) = &self.fallback {
             let probe = DegradedProbe {
-                answer,
+                ack: answer,
                 tcp: fallback.tcp,
                 relays: fallback.relays.clone(),
                 packet_bytes: self.packet_bytes,

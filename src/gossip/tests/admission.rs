@@ -176,10 +176,11 @@ fn traffic_outside_allowed_networks_is_blocked() {
     };
     assert_eq!(error, "10.0.0.128 is not in an allowed network");
     assert_eq!(commands.last(), Some(&NetworkCommand::Close { stream }));
-    let mut refused = Vec::new();
-    let note = |what: Option<(_, _, &'static str)>, count| refused.push((what.unwrap().2, count));
-    scene.gossip.rejections().visit(note);
-    assert_eq!(refused, [("not_allowed", 1), ("not_allowed", 1)]);
+    let rejections = scene.gossip.rejections().iter();
+    let counts: Vec<_> = rejections
+        .map(|entry| (entry.reason.name(), entry.count))
+        .collect();
+    assert_eq!(counts, [("not_allowed", 1), ("not_allowed", 1)]);
 
     let addresses = ["10.0.0.128".into()];
     scene.gossip.join(scene.now, JoinFor::Client, &addresses);

@@ -9,9 +9,9 @@ fn remembered(scene: &Scene, at: SocketAddr) -> Vec<(AckPath, TcpOutcome)> {
     let node = scene.nodes().iter();
     let mut node = node.filter(|node| node.info.socket_addr() == at);
     let name = node.next().unwrap().info.name.clone();
-    let entries = scene.gossip.journal().about(&name);
-    let probes = entries.filter_map(|entry| match &entry.note {
-        Observation::DegradedProbe(probe) => Some((probe.answer, probe.tcp)),
+    let entries = scene.gossip.journal().entries(&name);
+    let probes = entries.filter_map(|entry| match &entry.observation {
+        Observation::DegradedProbe(probe) => Some((probe.ack, probe.tcp)),
         _ => None,
     });
     probes.collect()

@@ -27,7 +27,7 @@ use crate::gossip::codec::stream::{COMPRESSED_PER_CALL, StreamEnd, StreamMessage
 use crate::gossip::config::Admission;
 use crate::gossip::context::Context;
 use crate::gossip::diagnostics::journal::TcpOutcome;
-use crate::gossip::diagnostics::rejections::{Reason, STREAM};
+use crate::gossip::diagnostics::rejections::{Reason, Transport};
 use crate::gossip::event::{GossipEvent, RequestEvent};
 use crate::gossip::timing::Timer;
 use crate::model::{NO_HTTP, NetworkCommand, StreamId, Task, TaskOutput, is_http, no_rpc};
@@ -208,7 +208,8 @@ impl Streams {
                 waiting.min_by_key(|(_, stream)| (!stream.silent, stream.progress.opened()));
             let silent = silent.map(|(id, _)| *id);
             cx.counters.streams_refused += 1;
-            cx.rejections.add(from, STREAM, Reason::TooMany);
+            cx.rejections
+                .add(cx.now, from, Transport::Stream, Reason::TooMany);
             let Some(silent) = silent else {
                 return cx.command(NetworkCommand::Reset { stream: id });
             };
@@ -702,6 +703,6 @@ fn count_failed(cx: &mut Context, id: StreamId, from: SocketAddr, reason: Reason
     }
     // An unreachable node has not sent anything invalid.
     if id.is_accepted() || reason != Reason::Unfinished {
-        cx.rejections.add(from, STREAM, reason);
+        cx.rejections.add(cx.now, from, Transport::Stream, reason);
     }
 }

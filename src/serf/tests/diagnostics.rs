@@ -1,23 +1,33 @@
-//! Tests of the diagnostic reports that a node returns to `serfling why`.
+//! Tests of the reports that a node returns to `serfling why`.
 
 use super::*;
 use crate::gossip::diagnostics::journal::{Observation, TcpOutcome};
-use crate::why::causes::{Verdict, judge};
-use crate::why::{NodeReport, PING_QUERY, Run, question};
+use crate::why::{AgentState, PING_QUERY, Report, Symptom, diagnose, encode_request};
 
-/// The node's report, as a local client receives it.
-fn ask(scene: &mut Scene, name: &str) -> Option<NodeReport> {
+/// The node's response to a local client that asks about `subject`.
+fn request_payload(scene: &mut Scene, subject: &str) -> Option<Vec<u8>> {
     scene.outputs();
     let request = QueryRequest {
         name: PING_QUERY.to_owned(),
-        payload: Some(question(name)),
+        payload: Some(encode_request(subject)),
         ..QueryRequest::default()
     };
     scene.serf.query(scene.now, request).unwrap();
     scene.outputs().into_iter().find_map(|output| match output {
-        Output::QueryResponse { from, payload, .. } => NodeReport::decode(from, &payload),
+        Output::QueryResponse { payload, .. } => Some(payload.to_vec()),
         _ => None,
     })
+}
+
+fn request_report(scene: &mut Scene, subject: &str) -> Option<Report> {
+    Report::decode("me", &request_payload(scene, subject)?)
+}
+
+fn latest_symptom(subject: &str, report: Report) -> Symptom {
+    // No peer responds in these tests, so the resulting isolation is discarded.
+    let agent = AgentState::default();
+    let mut findings = diagnose(subject, &[Report { agent, ..report }]);
+    findings.swap_remove(0).symptom
 }
 
 #[test]
@@ -25,84 +35,88 @@ fn report_includes_membership_changes() {
     let mut scene = Scene::new();
     scene.meet("n2", 2);
     scene.meet("n9", 9);
-    assert_eq!(ask(&mut scene, "n2").unwrap().remarks, []);
-    assert_eq!(ask(&mut scene, "nobody"), None);
+    assert_eq!(request_report(&mut scene, "n2").unwrap().records, []);
+    assert_eq!(request_report(&mut scene, "nobody"), None);
     scene.fail("n2");
     scene.wait(Duration::from_secs(3));
-    let account = ask(&mut scene, "n2").unwrap();
-    let [remark] = &account.remarks[..] else {
-        panic!("{account:?}");
+    let report = request_report(&mut scene, "n2").unwrap();
+    let [record] = &report.records[..] else {
+        panic!("{report:?}");
     };
-    assert_eq!(remark.note, Observation::Failed(Some("n9".into())));
-    assert!((3000..3100).contains(&remark.last), "{remark:?}");
-    assert_eq!((&*account.from, account.failures.0), ("me", 1));
-    // No peer responds in this test, so discard the resulting isolation.
-    let run = Run::default();
-    let verdict = judge("n2", &[NodeReport { run, ..account }]);
-    assert_eq!(verdict, Verdict::Unconfirmed("n9".to_owned()));
-    let remove = Operation::ForceLeave {
+    assert_eq!(record.observation, Observation::Failed(Some("n9".into())));
+    assert!((3000..3100).contains(&record.last_age), "{record:?}");
+    assert_eq!(report.failures.count, 1);
+    let expected = Symptom::Unconfirmed(Some("n9".to_owned()));
+    assert_eq!(latest_symptom("n2", report), expected);
+
+    let force_leave = Operation::ForceLeave {
         node: "n2".to_owned(),
         prune: false,
     };
-    scene.serf.start(scene.now, remove);
-    let account = ask(&mut scene, "n2").unwrap();
-    assert_eq!(
-        judge(
-            "n2",
-            &[NodeReport {
-                run: Run::default(),
-                ..account
-            }]
-        ),
-        Verdict::Removed(Some("me".to_owned()))
-    );
+    scene.serf.start(scene.now, force_leave);
+    let report = request_report(&mut scene, "n2").unwrap();
+    let expected = Symptom::Removed(Some("me".to_owned()));
+    assert_eq!(latest_symptom("n2", report), expected);
 }
 
-/// The latest remark of each kind is dropped last.
 #[test]
-fn report_fits_response_limit() {
+fn summary_covers_local_node_failed_members_and_recent_problems() {
+    let mut scene = Scene::new();
+    for (name, octet) in [("healthy", 2), ("degraded", 3), ("failed", 4)] {
+        scene.meet(name, octet);
+    }
+    scene.fail("failed");
+    let now = scene.now;
+    let observation = Observation::PushPullFailed(TcpOutcome::ConnectFailed);
+    scene.gossip().record(now, "degraded", observation);
+    let summary = Report::decode_summary("me", &request_payload(&mut scene, "").unwrap());
+    let subjects: Vec<&str> = summary.iter().map(|(subject, _)| &**subject).collect();
+    assert_eq!(subjects, ["me", "failed", "degraded"]);
+}
+
+#[test]
+fn truncated_report_keeps_latest_record_of_each_kind() {
     let mut scene = Scene::new();
     scene.meet("n2", 2);
     let now = scene.now;
-    let gossip = scene.gossip();
-    gossip.record(now, "n2", Observation::PushPullFailed(TcpOutcome::Refused));
+    let refused = Observation::PushPullFailed(TcpOutcome::Refused);
+    let suspicion = |number: u32| {
+        let accuser = format!("a-name-of-typical-length-{number}");
+        Observation::Suspected(accuser.into(), TcpOutcome::NotAttempted)
+    };
+    scene.gossip().record(now, "n2", refused.clone());
     for number in 0..40 {
-        let name = format!("a-name-of-usual-length-{number}");
-        gossip.record(
-            now,
-            "n2",
-            Observation::Suspected(name.into(), TcpOutcome::NotAttempted),
-        );
+        scene.gossip().record(now, "n2", suspicion(number));
     }
-    let account = ask(&mut scene, "n2").unwrap();
-    let count = account.remarks.len();
-    assert!((10..40).contains(&count), "{count}");
-    let kept = |note: &Observation| account.remarks.iter().any(|remark| remark.note == *note);
-    assert!(kept(&Observation::PushPullFailed(TcpOutcome::Refused)));
-    assert!(kept(&Observation::Suspected(
-        "a-name-of-usual-length-39".into(),
-        TcpOutcome::NotAttempted
-    )));
+    let records = request_report(&mut scene, "n2").unwrap().records;
+    assert!((10..40).contains(&records.len()), "{}", records.len());
+    for expected in [refused, suspicion(39)] {
+        assert!(records.iter().any(|record| record.observation == expected));
+    }
 }
 
 /// The reply address can be spoofed, and the response is large.
 #[test]
 fn reports_are_sent_only_to_members() {
-    for (source, last, is_told) in [("n2", 2, true), ("n2", 66, false), ("x", 66, false)] {
+    for (source, octet, gets_report) in [("n2", 2, true), ("n2", 66, false), ("x", 66, false)] {
         let mut scene = Scene::new();
         scene.meet("n2", 2);
         scene.sent();
-        let question = question("n2");
+        let request = encode_request("n2");
         scene.hear_query(&QueryMessage {
             source_node: source.into(),
-            addr: addr(last).ip(),
+            addr: addr(octet).ip(),
             relay_factor: 1,
-            ..query(PING_QUERY, &question, FLAG_ACK)
+            ..query(PING_QUERY, &request, FLAG_ACK)
         });
         let sent = scene.sent();
-        let to_it = sent.iter().filter(|(to, message)| {
-            *to == addr(last) && QueryResponseMessage::decode(message).is_ok()
+        let replies = sent.iter().filter(|(to, message)| {
+            *to == addr(octet) && QueryResponseMessage::decode(message).is_ok()
         });
-        assert_eq!(to_it.count(), 1 + usize::from(is_told), "{source} {last}");
+        assert_eq!(
+            replies.count(),
+            1 + usize::from(gets_report),
+            "{source} {octet}"
+        );
     }
 }

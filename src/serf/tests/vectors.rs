@@ -2,7 +2,7 @@
 
 use crate::gossip::codec::extension::test_vector;
 use crate::serf::message::{JoinMessage, NodeKeyResponse};
-use crate::why::question;
+use crate::why::encode_request;
 
 #[test]
 fn join_intent_matches_its_vector() {
@@ -32,7 +32,7 @@ fn key_response_matches_its_vector() {
 
 #[test]
 fn diagnosis_request_matches_its_vector_and_splits_long_names() {
-    assert_eq!(question("n2"), test_vector("diagnose"));
-    assert_eq!(question(""), [5, 0]);
-    assert_eq!(question(&"x".repeat(256))[257..], [5, 1, b'x']);
+    assert_eq!(encode_request("n2"), test_vector("diagnose"));
+    assert_eq!(encode_request(""), [5, 0]);
+    assert_eq!(encode_request(&"x".repeat(256))[257..], [5, 1, b'x']);
 }

@@ -1,0 +1,367 @@
+//! Formats the output of `why`: the full diagnosis of one member, or a summary of several.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use jiff::ZonedDateTime;
+use serde::Serialize;
+
+use super::advice::{cause_advice, cause_id, finding_advice, finding_id};
+use super::port_check::PortState;
+use super::timeline::{TimelineEntry, format_time, timeline};
+use crate::agent::config::format_duration;
+use crate::cli::output::some_names;
+use crate::cli::texts::fill;
+use crate::gossip::diagnostics::journal::Observation;
+use crate::model::{Member, MemberStatus};
+use crate::util::printable;
+use crate::why::messages::truncate_name;
+use crate::why::{self, Failures, Finding, INCIDENT_WINDOW, Report, Symptom, latest_age};
+
+/// Number of failures from which a member is reported as flapping.
+const FLAPPING_FAILURES: u32 = 3;
+const HEALTHY: &str = "No responding member has recorded a problem with the node.";
+
+/// The findings about one member, and the reports that they are based on.
+pub(super) struct Diagnosis {
+    pub(super) subject: String,
+    pub(super) reports: Vec<Report>,
+    /// The most recent finding comes first.
+    pub(super) findings: Vec<Finding>,
+    pub(super) is_down: bool,
+    pub(super) port_check: Option<(SocketAddr, PortState)>,
+    /// The subject's status on the local agent.
+    status: MemberStatus,
+    /// The live members that sent no report.
+    missing_reporters: Vec<String>,
+}
+
+#[derive(Serialize)]
+pub(super) struct DiagnosisJson {
+    node: String,
+    status: MemberStatus,
+    state: String,
+    /// `cause` and `check` repeat the first finding, for scripts that need no more.
+    cause: &'static str,
+    /// All findings and their candidates, as text.
+    verdict: String,
+    check: Option<String>,
+    findings: Vec<FindingJson>,
+    failures: u32,
+    evidence: Vec<TimelineEntry>,
+    reported_by: Vec<String>,
+    not_reported_by: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct FindingJson {
+    cause: &'static str,
+    /// When the symptom was last observed.
+    time: String,
+    text: String,
+    check: Option<String>,
+    candidates: Vec<CandidateJson>,
+}
+
+#[derive(Serialize)]
+struct CandidateJson {
+    cause: &'static str,
+    text: String,
+    check: String,
+}
+
+impl Diagnosis {
+    pub(super) fn new(subject: &str, reports: Vec<Report>, members: &[Member]) -> Self {
+        let listed = members.iter().find(|member| *member.name == *subject);
+        let mut missing_reporters = super::live_names(members);
+        for report in &reports {
+            missing_reporters.remove(&*report.reporter);
+        }
+        Self {
+            subject: subject.to_owned(),
+            findings: why::diagnose(subject, &reports),
+            is_down: why::is_down(subject, &reports),
+            port_check: None,
+            status: listed.map_or(MemberStatus::None, |member| member.status),
+            missing_reporters: missing_reporters.into_iter().map(str::to_owned).collect(),
+            reports,
+        }
+    }
+
+    /// Whether there is a recent, conclusive finding that points at the subject rather than at other members.
+    pub(super) fn implicates_subject(&self) -> bool {
+        self.findings.iter().any(|finding| {
+            let points_elsewhere = match &finding.symptom {
+                Symptom::Stalled { peers, .. } => !peers.is_empty(),
+                Symptom::Isolated { reporters, .. } => !reporters.contains(&self.subject),
+                Symptom::PeersFailing(_) | Symptom::Unconfirmed(_) => true,
+                _ => false,
+            };
+            !points_elsewhere && !finding.is_tentative && finding.span.last_age <= INCIDENT_WINDOW
+        })
+    }
+
+    pub(super) fn to_text(&self, now: &ZonedDateTime) -> String {
+        let mut lines = format_findings(&self.findings, &self.describe_state(now), now);
+        let timeline = timeline(&self.reports, self.port_check, now);
+        lines.extend((!timeline.is_empty()).then(String::new));
+        lines.extend(
+            timeline
+                .iter()
+                .map(|entry| format!("  {}  {}", entry.time, entry.text)),
+        );
+        if !self.missing_reporters.is_empty() {
+            let names = some_names(self.missing_reporters.iter().map(String::as_str));
+            lines.push(String::new());
+            lines.push(format!(
+                "No report from {names}. Serf agents do not record failure causes, and responses can be lost."
+            ));
+        }
+        join_escaped(&lines)
+    }
+
+    pub(super) fn to_json(&self, now: &ZonedDateTime) -> DiagnosisJson {
+        let latest = self.findings.first();
+        let check = latest.and_then(|finding| {
+            finding_advice(finding).or_else(|| finding.candidates.first().map(cause_advice))
+        });
+        let mut sentences: Vec<String> = self.findings.iter().map(to_sentence).collect();
+        sentences.extend(latest.is_none().then(|| HEALTHY.to_owned()));
+        DiagnosisJson {
+            node: self.subject.clone(),
+            status: self.status,
+            state: self.describe_state(now),
+            cause: latest.map_or("healthy", finding_id),
+            verdict: sentences.join(" "),
+            check: check.map(fill),
+            findings: (self.findings.iter())
+                .map(|finding| FindingJson::new(finding, now))
+                .collect(),
+            failures: self.failures().count,
+            evidence: timeline(&self.reports, self.port_check, now),
+            reported_by: (self.reports.iter())
+                .map(|report| report.reporter.clone())
+                .collect(),
+            not_reported_by: self.missing_reporters.clone(),
+        }
+    }
+
+    /// The highest failure count that any member has recorded.
+    fn failures(&self) -> Failures {
+        let all = self.reports.iter().map(|report| report.failures);
+        all.max_by_key(|failures| failures.count)
+            .unwrap_or_default()
+    }
+
+    /// Describes the subject's current state and when it began, in a few sentences.
+    fn describe_state(&self, now: &ZonedDateTime) -> String {
+        let mut text = match &self.reports[..] {
+            [report] if let Some(isolation) = report.agent.isolation => {
+                let local = truncate_name(&report.reporter);
+                let since = format_time(now, isolation.age);
+                format!(
+                    "The local node, {local}, has been unable to reach any member since {since}."
+                )
+            }
+            _ => self.describe_status(now),
+        };
+        for finding in &self.findings {
+            if let Symptom::Restarted { .. } = finding.symptom {
+                let since = format_time(now, finding.span.last_age);
+                text.push_str(&format!(" The agent has been running since {since}."));
+            }
+        }
+        let Failures { count, first_age } = self.failures();
+        if count >= FLAPPING_FAILURES {
+            let period = format_age(first_age);
+            text.push_str(&format!(" It failed {count} times within {period}."));
+        }
+        let dissenters: Vec<&str> = (self.reports.iter())
+            .filter(|report| !self.is_down && report.status == MemberStatus::Failed)
+            .map(|report| &*report.reporter)
+            .collect();
+        if !dissenters.is_empty() {
+            let names = some_names(dissenters.into_iter());
+            text.push_str(&format!(" Only some members consider it failed: {names}."));
+        }
+        text
+    }
+
+    /// One sentence that starts with the subject's name.
+    fn describe_status(&self, now: &ZonedDateTime) -> String {
+        let (name, reports) = (&self.subject, &self.reports[..]);
+        let departure = self.latest_departure();
+        let recovered = latest_age(reports, |observation| {
+            *observation == Observation::Recovered
+        });
+        match (departure, recovered) {
+            (Some((verb, age)), _) if self.is_down => {
+                let (at, ago) = (format_time(now, age), format_age(age));
+                format!("{name} {verb} at {at} ({ago} ago) and has not returned.")
+            }
+            (None, _) if self.is_down => {
+                // These reporters know the subject only from their snapshots.
+                let waiting = reports
+                    .iter()
+                    .filter(|report| report.status == MemberStatus::None && report.addr.is_some());
+                match waiting.max_by_key(|report| report.agent.uptime) {
+                    Some(report) => {
+                        let reporter = truncate_name(&report.reporter);
+                        let since = format_time(now, report.agent.uptime);
+                        format!("{name} has not rejoined since {reporter} started at {since}.")
+                    }
+                    None => format!("{name} has failed or left."),
+                }
+            }
+            _ if why::is_unresponsive(name, reports) => format!("{name} is not responding."),
+            (Some((verb, age)), Some(recovered)) if recovered < age => {
+                let (at, recovered) = (format_time(now, age), format_time(now, recovered));
+                format!("{name} {verb} at {at} and returned at {recovered}.")
+            }
+            _ => match latest_age(reports, Observation::is_problem) {
+                Some(age) if age > INCIDENT_WINDOW => {
+                    let (at, ago) = (format_time(now, age), format_age(age));
+                    format!("{name} is alive. The most recent problem was at {at} ({ago} ago).")
+                }
+                _ => format!("{name} is alive."),
+            },
+        }
+    }
+
+    /// The verb for the latest failure, leave or removal, and its age.
+    fn latest_departure(&self) -> Option<(&'static str, u32)> {
+        let age = latest_age(&self.reports, Observation::is_departure)?;
+        let failed = latest_age(&self.reports, |o| matches!(o, Observation::Failed(_)));
+        let left = latest_age(&self.reports, |o| *o == Observation::Left);
+        let was_removed =
+            (self.findings.iter()).any(|finding| matches!(finding.symptom, Symptom::Removed(_)));
+        let verb = match Some(age) {
+            latest if latest == failed => "failed",
+            latest if latest == left && !was_removed => "left",
+            _ => "was removed",
+        };
+        Some((verb, age))
+    }
+
+    /// Whether the findings of both members read the same, apart from their times.
+    fn has_same_findings(&self, other: &Self) -> bool {
+        let (ours, theirs) = (&self.findings, &other.findings);
+        ours.len() == theirs.len()
+            && (ours.iter().zip(theirs))
+                .all(|(a, b)| a.symptom == b.symptom && a.candidates == b.candidates)
+    }
+}
+
+impl FindingJson {
+    fn new(finding: &Finding, now: &ZonedDateTime) -> Self {
+        let candidates = finding.candidates.iter().map(|cause| CandidateJson {
+            cause: cause_id(cause),
+            text: to_sentence(cause),
+            check: fill(cause_advice(cause)),
+        });
+        Self {
+            cause: finding_id(finding),
+            time: format_time(now, finding.span.last_age),
+            text: to_sentence(&finding.symptom),
+            check: finding_advice(finding).map(fill),
+            candidates: candidates.collect(),
+        }
+    }
+}
+
+/// Summarizes the diagnoses without timelines. Members with the same findings share one explanation, but each keeps its own
+/// time. `down` lists all members that are down, some of which may not have fit in the responses.
+pub(super) fn format_summary(
+    diagnoses: &[Diagnosis],
+    down: &BTreeSet<String>,
+    now: &ZonedDateTime,
+) -> String {
+    let mut groups: Vec<Vec<&Diagnosis>> = Vec::new();
+    for diagnosis in diagnoses {
+        let group = groups
+            .iter_mut()
+            .find(|group| (group.first()).is_some_and(|first| first.has_same_findings(diagnosis)));
+        match group {
+            Some(group) => group.push(diagnosis),
+            None => groups.push(vec![diagnosis]),
+        }
+    }
+    let mut paragraphs = Vec::new();
+    if down.is_empty() {
+        paragraphs.push(match diagnoses {
+            [] => "No member has failed.".to_owned(),
+            _ => "All members are listed as alive, but some have problems.".to_owned(),
+        });
+    }
+    for group in groups {
+        let lines = match &group[..] {
+            [] => continue,
+            [only] => format_findings(&only.findings, &only.describe_state(now), now),
+            [first, ..] => {
+                let statuses = group.iter().map(|member| member.describe_status(now));
+                let explanation = format_findings(&first.findings, "In each case:", now);
+                statuses.chain(explanation).collect()
+            }
+        };
+        paragraphs.push(join_escaped(&lines));
+    }
+    let diagnosed_count = diagnoses
+        .iter()
+        .filter(|d| down.contains(&d.subject))
+        .count();
+    let omitted_count = down.len() - diagnosed_count;
+    if omitted_count > 0 {
+        paragraphs.push(fill(&format!(
+            "{omitted_count} more members have failed. Run `{{program}} why NAME` to diagnose each one."
+        )));
+    }
+    paragraphs.join("\n\n")
+}
+
+/// Formats each symptom, followed by its candidates and advice. The first line starts with `prefix`.
+fn format_findings(findings: &[Finding], prefix: &str, now: &ZonedDateTime) -> Vec<String> {
+    if findings.is_empty() {
+        return vec![format!("{prefix} {HEALTHY}")];
+    }
+    let mut lines = Vec::new();
+    for (index, finding) in findings.iter().enumerate() {
+        lines.push(match index {
+            0 => format!("{prefix} {}", to_sentence(&finding.symptom)),
+            _ => {
+                let at = format_time(now, finding.span.last_age);
+                format!("Also observed at {at}: {}.", finding.symptom)
+            }
+        });
+        lines.extend(match finding.candidates.len() {
+            0 => None,
+            1 => Some("Likely cause:".to_owned()),
+            _ => Some("Possible causes:".to_owned()),
+        });
+        for cause in &finding.candidates {
+            let advice = fill(cause_advice(cause));
+            lines.push(format!("  - {} Check {advice}.", to_sentence(cause)));
+        }
+        lines.extend(finding_advice(finding).map(|advice| format!("Check {}.", fill(advice))));
+    }
+    lines
+}
+
+/// Joins lines after escaping them, so that a node name cannot forge a line.
+fn join_escaped(lines: &[String]) -> String {
+    let escaped: Vec<_> = lines.iter().map(|line| printable::line(line)).collect();
+    escaped.join("\n")
+}
+
+/// Capitalizes a clause and adds a period.
+fn to_sentence(clause: &impl ToString) -> String {
+    let clause = clause.to_string();
+    let mut chars = clause.chars();
+    let initial = chars.next().into_iter().flat_map(char::to_uppercase);
+    initial.chain(chars).chain(['.']).collect()
+}
+
+/// Formats an age in whole seconds.
+fn format_age(millis: u32) -> String {
+    format_duration(Duration::from_secs((millis / 1000).into()))
+}

@@ -1,0 +1,214 @@
+//! Tests of the output of `why`, from reports to text.
+
+use std::net::Ipv4Addr;
+
+use super::port_check::{PortState, add_result};
+use super::*;
+use crate::gossip::diagnostics::journal::{AckPath, TcpOutcome};
+use crate::why::testing::*;
+use crate::why::{Record, Symptom};
+
+fn now() -> ZonedDateTime {
+    let timestamp: jiff::Timestamp = "2026-12-22T05:46:23Z".parse().unwrap();
+    timestamp.to_zoned_datetime(jiff::tz::TimeZone::UTC)
+}
+
+fn live_members(names: &[&str]) -> Vec<Member> {
+    let member = |name: &&str| Member::alive(*name, Ipv4Addr::LOCALHOST.into(), 7946);
+    names.iter().map(member).collect()
+}
+
+/// A probe, suspicion and failure, the last of which was `age` seconds ago.
+fn failure(age: u32, tcp: TcpOutcome) -> Vec<Record> {
+    vec![
+        once(age, failed()),
+        once(age + 4, Observation::Suspected("n1".into(), tcp)),
+        once(age + 4, unacked(tcp)),
+    ]
+}
+
+fn diagnosis(reports: impl Into<Vec<Report>>) -> Diagnosis {
+    Diagnosis::new(SUBJECT, reports.into(), &live_members(&["n1", "n2"]))
+}
+
+/// A member's response to a request without a name.
+fn summary_response(from: &str, reports: Vec<(&str, Report)>) -> MemberResponse {
+    let count = reports.len();
+    let reports = reports
+        .into_iter()
+        .map(|(subject, report)| (subject.to_owned(), report));
+    MemberResponse {
+        from: from.to_owned(),
+        payload: Report::encode_summary(reports, count, 950),
+        age: Duration::ZERO,
+    }
+}
+
+fn summary_text(responses: &[MemberResponse], alive: &[&str], down: &[&str]) -> String {
+    let down: BTreeSet<String> = down.iter().map(ToString::to_string).collect();
+    let diagnoses = diagnose_summaries(responses, &live_members(alive), &down);
+    format_summary(&diagnoses, &down, &now())
+}
+
+#[test]
+fn text_lists_symptom_candidates_and_timeline() {
+    let expected = "\
+db failed at 05:46:18 (5s ago) and has not returned. The node was unreachable over both UDP and TCP.
+Possible causes:
+  - The host was down or suspended. Check the host's power and console.
+  - The host was cut off from the network. Check its cable, link and address, and any firewalls along the path.
+
+  05:46:14  n1 probed the node: no direct response, no response to indirect probes through n2, TCP connection failed
+  05:46:14  n1 marked the node as suspect
+  05:46:18  n1 declared the node failed
+
+No report from n2. Serf agents do not record failure causes, and responses can be lost.";
+    let records = failure(5, TcpOutcome::ConnectFailed);
+    assert_eq!(
+        diagnosis([down("n1", records.clone())]).to_text(&now()),
+        expected
+    );
+
+    let text = diagnosis([down("n1", records.clone()), down("n2", records)]).to_text(&now());
+    let merged = "  05:46:14  n1 and n2 probed the node: no direct response, no response to indirect probes through each other,";
+    assert!(text.contains(merged), "{text}");
+}
+
+#[test]
+fn json_lists_findings_with_candidates() {
+    let diagnosis = diagnosis([down("n1", failure(5, TcpOutcome::Refused))]);
+    let json = serde_json::to_value(diagnosis.to_json(&now())).unwrap();
+    assert_eq!(json["cause"], "agent-stopped");
+    let candidates = &json["findings"][0]["candidates"];
+    assert_eq!(candidates[0]["cause"], "agent-stopped");
+    assert_eq!(candidates[1]["cause"], "connections-refused");
+}
+
+#[test]
+fn port_check_adds_finding_only_if_state_has_changed() {
+    for (state, expected) in [
+        (PortState::Refused, vec![Symptom::ConnectionRefused]),
+        (
+            PortState::Open,
+            vec![Symptom::ForeignListener, Symptom::ConnectionRefused],
+        ),
+        (
+            PortState::Unreachable,
+            vec![Symptom::Unreachable, Symptom::ConnectionRefused],
+        ),
+    ] {
+        let mut killed = diagnosis([down("n1", failure(40, TcpOutcome::Refused))]);
+        add_result(&mut killed, addr(4), state);
+        let symptoms: Vec<Symptom> = killed.findings.into_iter().map(|f| f.symptom).collect();
+        assert_eq!(symptoms, expected);
+    }
+}
+
+#[test]
+fn node_names_cannot_forge_lines() {
+    let hostile = "x\n  05:46:14  n2 confessed\x1b[2J";
+    let mut records = failure(5, TcpOutcome::ConnectFailed);
+    records.push(once(
+        3,
+        Observation::Suspected(hostile.into(), TcpOutcome::NotAttempted),
+    ));
+    let text = diagnosis([down(hostile, records)]).to_text(&now());
+    assert!(!text.contains('\x1b'), "{text:?}");
+    assert!(!text.contains("\n  05:46:14  n2 confessed"), "{text}");
+}
+
+#[test]
+fn malicious_member_cannot_flood_output() {
+    let long_name = |number: u32| format!("{number}{}", "x".repeat(400));
+    let records: Vec<Record> = (0..10_000)
+        .map(|age| {
+            once(
+                age,
+                Observation::Suspected(long_name(age).into(), TcpOutcome::Refused),
+            )
+        })
+        .collect();
+    let payload = down("n1", records).encode(usize::MAX);
+    let mut reports = vec![
+        Report::decode("n1", &payload).unwrap(),
+        Report::decode(&long_name(0), &payload).unwrap(),
+    ];
+    remove_non_members(&mut reports, &live_members(&["n1"]));
+    let text = diagnosis(reports).to_text(&now());
+    assert!(text.len() < 4000 && !text.contains("xxx"), "{text}");
+}
+
+#[test]
+fn summary_groups_failures_but_keeps_each_time() {
+    let unreachable = |age| down("n1", failure(age, TcpOutcome::ConnectFailed));
+    let reports = vec![
+        ("n1", alive("n1", [])),
+        ("n6", unreachable(50)),
+        ("n7", unreachable(5)),
+    ];
+    let text = summary_text(
+        &[summary_response("n1", reports)],
+        &["n1"],
+        &["n6", "n7", "n8"],
+    );
+    let expected = "\
+n6 failed at 05:45:33 (50s ago) and has not returned.
+n7 failed at 05:46:18 (5s ago) and has not returned.
+In each case: The node was unreachable over both UDP and TCP.
+";
+    assert!(text.starts_with(expected), "{text}");
+    assert!(text.contains("\n1 more members have failed."), "{text}");
+}
+
+#[test]
+fn summary_reports_live_member_with_blocked_udp() {
+    let tcp_only = || [repeated(8, 25, 1, acked(AckPath::Tcp))];
+    let healthy_peer = |name| {
+        let local = alive(name, []).with_degraded_peers(1);
+        summary_response(
+            name,
+            vec![(name, local), (SUBJECT, alive(name, tcp_only()))],
+        )
+    };
+    // To the affected member, all others look degraded.
+    let affected = |records: &[Record]| alive(SUBJECT, records).with_degraded_peers(3);
+    let reports = vec![
+        (SUBJECT, affected(&[])),
+        ("n1", affected(&tcp_only())),
+        ("n2", affected(&tcp_only())),
+    ];
+    let responses = [
+        healthy_peer("n1"),
+        healthy_peer("n2"),
+        summary_response(SUBJECT, reports),
+    ];
+    let text = summary_text(&responses, &["n1", "n2", SUBJECT], &[]);
+    let paragraphs: Vec<&str> = text.split("\n\n").collect();
+    assert_eq!(paragraphs.len(), 2, "{text}");
+    assert!(paragraphs[1].starts_with("db is alive."), "{text}");
+    assert!(
+        paragraphs[1].contains("Likely cause:\n  - UDP is blocked."),
+        "{text}"
+    );
+
+    let responses = [summary_response("n1", vec![("n1", alive("n1", []))])];
+    assert_eq!(
+        summary_text(&responses, &["n1"], &[]),
+        "No member has failed."
+    );
+}
+
+#[test]
+fn summary_on_node_with_wrong_key_blames_that_node() {
+    let records = || [repeated(5, 20, 1, Observation::Undecryptable)];
+    let mut reports = vec![(SUBJECT, alive(SUBJECT, records()).with_all_peers_lost(3))];
+    let peers = ["n1", "n2", "n3"];
+    reports.extend(peers.map(|peer| (peer, down(SUBJECT, records()).with_all_peers_lost(3))));
+    let text = summary_text(&[summary_response(SUBJECT, reports)], &[SUBJECT], &peers);
+    assert!(text.starts_with("db is alive."), "{text}");
+    assert!(
+        text.contains("key or label is wrong locally, on db."),
+        "{text}"
+    );
+    assert!(!text.contains("remote agent"), "{text}");
+}

@@ -1,0 +1,254 @@
+//! Diagnoses a subject that responds only some of the time, or only on some paths.
+//!
+//! No member can observe such a fault directly, and several faults produce similar probe results. The finding therefore states
+//! the [`ProbeStats`] and lists every cause that is consistent with them. The list narrows as more probes complete.
+
+use super::evidence::{
+    Evidence, INCIDENT_WINDOW, SETTLE_TIME, Span, is_ack, is_failed_attempt, is_unacked_probe,
+    latest_age, reporter_names,
+};
+use super::finding::{Cause, Finding, Symptom};
+use super::report::Report;
+use crate::gossip::diagnostics::journal::{
+    AckPath, DegradedProbe, LARGE_PACKET_BYTES, Observation, TcpOutcome,
+};
+
+/// Fewer degraded probes than this are ordinary noise.
+pub(super) const SAMPLES_MIN: u32 = 3;
+/// A pattern dominates if it has more than this many times as many samples as contradict it.
+const DOMINANCE_RATIO: u32 = 4;
+/// Number of TCP-only acks, from all members combined, that rules out random packet loss.
+const TCP_ONLY_CONCLUSIVE: u32 = 6;
+/// Number of relayed acks at one member that rules out random packet loss. With a third of the packets lost in each direction,
+/// four in a row are not unusual.
+const RELAYED_CONCLUSIVE: u32 = 8;
+/// An observation older than this no longer describes the present, in milliseconds.
+const RECENT: u32 = INCIDENT_WINDOW / 2;
+
+/// The unexplained probe and push/pull results of all members.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct ProbeStats {
+    /// The members that recorded the results.
+    pub observers: Vec<String>,
+    /// Probes that were never acked.
+    pub unacked: u32,
+    /// Probes that were acked directly, but after the timeout.
+    pub late: u32,
+    /// Probes that were acked only through another member.
+    pub relayed: u32,
+    /// Probes that were acked only over TCP.
+    pub tcp_only: u32,
+    /// Push/pulls that could not connect.
+    pub connect_failures: u32,
+    /// Push/pulls that connected, but did not complete.
+    pub stalled_streams: u32,
+    /// Whether the subject acked a probe between two that it did not ack.
+    pub is_intermittent: bool,
+    /// Whether packets from the subject reach all observers whose own packets are being lost.
+    pub is_one_directional: bool,
+    /// Unacked probes whose TCP ping did connect.
+    unacked_connected: u32,
+    /// Direct acks that were followed by another degraded probe of the same member.
+    interleaved_acks: u32,
+    /// The highest number of relayed acks in one record.
+    relayed_max: u32,
+    /// Lost pings that were too small for an MTU problem.
+    small_lost: u32,
+    largest_lost_bytes: u32,
+    largest_acked_bytes: u32,
+}
+
+impl ProbeStats {
+    pub(super) fn new(evidence: &Evidence<'_>) -> Self {
+        let mut directions = evidence
+            .reports
+            .iter()
+            .filter_map(|report| report.receives_from_subject)
+            .peekable();
+        let mut stats = Self {
+            observers: reporter_names(evidence.observers()),
+            is_intermittent: is_intermittent(evidence),
+            is_one_directional: directions.peek().is_some() && directions.all(|receives| receives),
+            ..Self::default()
+        };
+        for (report, record) in evidence.entries() {
+            let counter = match &record.observation {
+                Observation::DegradedProbe(probe) => {
+                    stats.add_probes(probe, record.count);
+                    continue;
+                }
+                Observation::DirectAck(bytes) => {
+                    stats.largest_acked_bytes = stats.largest_acked_bytes.max(*bytes);
+                    if !has_degraded_probe_since(report, record.first_age) {
+                        continue;
+                    }
+                    &mut stats.interleaved_acks
+                }
+                Observation::PushPullFailed(TcpOutcome::ConnectFailed | TcpOutcome::Refused) => {
+                    &mut stats.connect_failures
+                }
+                Observation::PushPullFailed(TcpOutcome::NoResponse | TcpOutcome::Closed) => {
+                    &mut stats.stalled_streams
+                }
+                _ => continue,
+            };
+            add(counter, record.count);
+        }
+        // An ack that arrives after its probe has ended is recorded twice: as missing, and then as late.
+        stats.unacked = stats.unacked.saturating_sub(stats.late);
+        stats.small_lost = stats.small_lost.saturating_sub(stats.late);
+        stats
+    }
+
+    fn add_probes(&mut self, probe: &DegradedProbe, count: u32) {
+        match probe.ack {
+            AckPath::Late => return add(&mut self.late, count),
+            AckPath::Tcp => add(&mut self.tcp_only, count),
+            AckPath::Relayed => {
+                add(&mut self.relayed, count);
+                self.relayed_max = self.relayed_max.max(count);
+            }
+            AckPath::None => {
+                add(&mut self.unacked, count);
+                if probe.tcp == TcpOutcome::NoResponse {
+                    add(&mut self.unacked_connected, count);
+                }
+            }
+        }
+        self.largest_lost_bytes = self.largest_lost_bytes.max(probe.packet_bytes);
+        if !probe.is_large() {
+            add(&mut self.small_lost, count);
+        }
+    }
+
+    /// Probes that only a fallback rescued.
+    const fn fallback_acks(&self) -> u32 {
+        self.relayed.saturating_add(self.tcp_only)
+    }
+
+    /// Whether the unacked probes are part of a partial fault rather than of one outage. That no longer holds once the subject
+    /// has been down for a while.
+    pub(super) fn is_lossy(&self, evidence: &Evidence<'_>) -> bool {
+        let last_ack = latest_age(evidence.reports, is_ack).unwrap_or(u32::MAX);
+        let is_mostly_acked = self.fallback_acks() >= self.unacked.max(SAMPLES_MIN);
+        (self.is_intermittent || is_mostly_acked) && (!evidence.is_down || last_ack < RECENT)
+    }
+
+    /// The causes that are consistent with the statistics, most likely first.
+    fn candidates(&self, evidence: &Evidence<'_>, span: Span) -> Vec<Cause> {
+        let udp_acks = self.relayed.saturating_add(self.interleaved_acks);
+        let is_tcp_only = dominates(self.tcp_only, udp_acks) && self.tcp_only >= self.unacked;
+        let is_relayed_only = self.relayed >= self.tcp_only
+            && dominates(
+                self.relayed,
+                self.interleaved_acks.saturating_add(self.unacked),
+            );
+        // Loss on a path affects probes in both directions, whereas a stateful firewall admits the acks of the subject's probes.
+        let subject_reaches_all = evidence
+            .self_report()
+            .is_some_and(|report| report.degraded_peer_count == 0 && span.last_age < RECENT / 2);
+        let failures = self.small_lost.saturating_add(self.connect_failures);
+        let is_inbound_only =
+            subject_reaches_all && self.small_lost > 0 && failures > SAMPLES_MIN;
+        let is_size_dependent = (self.largest_lost_bytes >= LARGE_PACKET_BYTES
+            || self.stalled_streams > 0)
+            && self.largest_acked_bytes < self.largest_lost_bytes.max(LARGE_PACKET_BYTES)
+            && self.unacked == 0
+            && !(is_tcp_only && self.small_lost > 0);
+        let is_systematic = is_tcp_only && self.tcp_only >= TCP_ONLY_CONCLUSIVE
+            || is_relayed_only && self.relayed_max >= RELAYED_CONCLUSIVE
+            || is_size_dependent && self.stalled_streams > 1;
+        let is_mostly_unacked = self.unacked > 0 && self.unacked > self.fallback_acks();
+        let is_connecting = self.unacked_connected > self.unacked / 2;
+        let may_flap = is_mostly_unacked && !is_connecting;
+        // A link that is down passes nothing, whereas random loss lets some fallbacks and handshakes through.
+        let is_all_or_nothing =
+            self.unacked_connected == 0 && self.unacked / 3 >= self.fallback_acks();
+
+        #[rustfmt::skip]
+        let causes = [
+            (Cause::InboundBlocked,      is_inbound_only),
+            (Cause::UdpBlocked,          is_tcp_only),
+            (Cause::BrokenPath,          is_relayed_only),
+            (Cause::LargePacketsDropped, is_size_dependent),
+            (Cause::TcpBlocked,          self.connect_failures > 0 && self.small_lost < SAMPLES_MIN),
+            (Cause::HighLatency,         self.late > self.small_lost),
+            (Cause::Suspended,           is_mostly_unacked && is_connecting),
+            (Cause::LinkFlapping,        may_flap && is_all_or_nothing),
+            (Cause::PacketLoss,          self.small_lost > 0 && !is_systematic),
+            (Cause::LinkFlapping,        may_flap && !is_all_or_nothing),
+            (Cause::HostDown,            may_flap && evidence.is_unresponsive),
+        ];
+        let candidates: Vec<Cause> = causes
+            .into_iter()
+            .filter_map(|(cause, fits)| fits.then_some(cause))
+            .collect();
+        if candidates.is_empty() {
+            return vec![Cause::PacketLoss];
+        }
+        candidates
+    }
+}
+
+/// The detector for all failed attempts that no other finding explains.
+pub(super) fn degraded(evidence: &Evidence<'_>) -> Option<Finding> {
+    let span = Span::covering(evidence.matching(is_failed_attempt))?;
+    let stats = ProbeStats::new(evidence);
+    let probe_count = stats
+        .fallback_acks()
+        .saturating_add(stats.unacked)
+        .saturating_add(stats.late);
+    let stream_count = stats.connect_failures.saturating_add(stats.stalled_streams);
+    if probe_count == 0 && stream_count == 0 {
+        return None;
+    }
+    // A host also refuses a push/pull just after its agent has exited, before any probe has failed.
+    let may_have_exited = evidence.self_report().is_none()
+        && evidence
+            .latest(|observation| *observation == Observation::PushPullFailed(TcpOutcome::Refused))
+            .is_some_and(|record| record.first_age < SETTLE_TIME);
+    let mut candidates = stats.candidates(evidence, span);
+    candidates.extend(may_have_exited.then_some(Cause::AgentStopped));
+    Some(Finding {
+        is_tentative: probe_count < SAMPLES_MIN && (stream_count == 0 || may_have_exited),
+        ..Finding::new(Symptom::Degraded(stats), span, candidates)
+    })
+}
+
+/// Whether the subject acked a probe between two that it did not ack.
+fn is_intermittent(evidence: &Evidence<'_>) -> bool {
+    let Some(losses) = Span::covering(evidence.matching(is_unacked_probe)) else {
+        return false;
+    };
+    let mut acks = evidence
+        .entries()
+        .filter(|(_, record)| is_ack(&record.observation));
+    acks.any(|(report, ack)| {
+        // One member's probes are sequential. Another member's probe may have been in flight when a single outage ended.
+        let local_losses = report
+            .records
+            .iter()
+            .filter(|record| is_unacked_probe(&record.observation));
+        let last_loss = Span::covering(local_losses)
+            .map_or(u32::MAX, |span| span.last_age)
+            .min(losses.last_age.saturating_add(SETTLE_TIME));
+        [ack.first_age, ack.last_age]
+            .into_iter()
+            .any(|age| losses.first_age > age && age > last_loss)
+    })
+}
+
+fn has_degraded_probe_since(report: &Report, age: u32) -> bool {
+    report.records.iter().any(|record| {
+        matches!(record.observation, Observation::DegradedProbe(_)) && record.last_age < age
+    })
+}
+
+const fn dominates(samples: u32, contradicting: u32) -> bool {
+    samples > contradicting.saturating_mul(DOMINANCE_RATIO)
+}
+
+/// Counts come from other members and are untrusted, so sums saturate.
+const fn add(counter: &mut u32, count: u32) {
+    *counter = counter.saturating_add(count);
+}

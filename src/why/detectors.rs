@@ -1,0 +1,433 @@
+//! Finds the symptoms in the evidence.
+//!
+//! Each detector looks for one symptom among the records that are still unexplained. Detectors run from the most direct evidence
+//! to the least: first what a member knows for certain, then what the subject's address sent back, and last the absence of any
+//! response. A stall that the subject reports itself therefore explains its failed probes before they can suggest a network
+//! fault.
+
+use super::connectivity::{ProbeStats, SAMPLES_MIN, degraded};
+use super::evidence::{
+    Evidence, INCIDENT_WINDOW, LONG_STALL, SETTLE_TIME, Span, is_ack, is_sign_of_life, latest_age,
+    reporter_names,
+};
+use super::finding::{Cause, Finding, Symptom};
+use super::report::{Record, Report};
+use crate::gossip::diagnostics::journal::{Observation, TcpOutcome};
+use crate::util::sort;
+
+/// Maximum number of findings for one incident.
+const FINDINGS_MAX: usize = 3;
+/// A member that can receive packets shows a sign of life within this time of sending a ping, in milliseconds.
+const ROUND_TRIP_MAX: u32 = 2000;
+/// Tolerance for comparing ages from different reports, which arrive with different latencies, in milliseconds.
+const AGE_TOLERANCE: u32 = 1000;
+
+type Detector = fn(&Evidence<'_>) -> Option<Finding>;
+
+const DETECTORS: [Detector; 16] = [
+    // Events that a member knows for certain.
+    restart,
+    departure,
+    address_change,
+    name_conflict,
+    address_in_use,
+    subject_stall,
+    peer_stalls,
+    // Traffic that came from the subject's address.
+    key_mismatch,
+    rejection,
+    one_way,
+    tcp_response,
+    // A second pass finds an earlier, different response, such as the refusals before another process took over the port.
+    tcp_response,
+    // Missing responses.
+    faulty_observers,
+    outage,
+    degraded,
+    no_peers,
+];
+
+/// Diagnoses the subject's current or most recent incident. Returns the findings, most recent first, or none if the subject is
+/// healthy.
+pub(crate) fn diagnose(subject: &str, reports: &[Report]) -> Vec<Finding> {
+    let mut evidence = Evidence::new(subject, reports);
+    // An isolated member's records say nothing about the subject.
+    if let Some(finding) = isolation(&evidence) {
+        return vec![finding];
+    }
+    let mut findings = Vec::new();
+    for detect in DETECTORS {
+        if let Some(finding) = detect(&evidence) {
+            evidence.explain_away(&finding);
+            findings.push(finding);
+        }
+    }
+    if findings.iter().any(|finding| !finding.is_tentative) {
+        findings.retain(|finding| !finding.is_tentative);
+    } else if findings.is_empty() {
+        findings.extend(subject_loses_peers(&evidence).or_else(|| unconfirmed(&evidence)));
+    }
+    // The sort is stable, so findings of about the same age stay in order of directness.
+    let ages = findings.iter().map(|finding| finding.span.last_age);
+    let newest = ages.min().unwrap_or_default();
+    sort::by_key(&mut findings, |finding| {
+        (finding.span.last_age - newest) / SETTLE_TIME
+    });
+    findings.truncate(FINDINGS_MAX);
+    findings
+}
+
+fn isolation(evidence: &Evidence<'_>) -> Option<Finding> {
+    let mut receives_pings = false;
+    for report in evidence.reports {
+        receives_pings |= report.agent.isolation?.receives_pings;
+    }
+    let reporters = reporter_names(evidence.reports);
+    let mut candidates = vec![Cause::ObserverNetwork(reporters.clone())];
+    candidates.extend((!receives_pings).then_some(Cause::PeersDown));
+    (!reporters.is_empty()).then(|| {
+        let symptom = Symptom::Isolated {
+            reporters,
+            receives_pings,
+        };
+        Finding::new(symptom, Span::NOW, candidates)
+    })
+}
+
+/// The subject has restarted if the other members knew it before its agent started.
+///
+/// The uptime alone does not show that, because the agent's clock stops while its host is suspended. Some member must also have
+/// recorded activity around the time of the start.
+fn restart(evidence: &Evidence<'_>) -> Option<Finding> {
+    let agent = &evidence.self_report()?.agent;
+    // The report may come from the other agent of the same name.
+    if name_conflict(evidence).is_some() {
+        return None;
+    }
+    let around_start =
+        agent.uptime.saturating_sub(INCIDENT_WINDOW)..=agent.uptime.saturating_add(SETTLE_TIME);
+    let mut is_corroborated = false;
+    let mut was_member = false;
+    for (report, record) in evidence.entries() {
+        let is_near =
+            around_start.contains(&record.first_age) || around_start.contains(&record.last_age);
+        is_corroborated |= is_near && report.reporter != evidence.subject;
+        // If no probe failed during the restart, only the new join intent reveals it.
+        if let Observation::JoinIntent(member_for) = record.observation {
+            let joined = record.last_age.saturating_add(member_for);
+            was_member |= is_near && joined > agent.uptime.saturating_add(AGE_TOLERANCE);
+        }
+    }
+    let onset = Span::covering(evidence.matching(Observation::is_problem))
+        .map(|span| span.first_age)
+        .filter(|age| *age > agent.uptime);
+    if !is_corroborated || onset.is_none() && !was_member {
+        return None;
+    }
+    let onset = onset.unwrap_or_else(|| agent.uptime.saturating_add(INCIDENT_WINDOW));
+    let symptom = Symptom::Restarted {
+        last_run: agent.last_run,
+        rebooted: agent.host_uptime.is_some_and(|uptime| uptime < onset),
+    };
+    Some(Finding::new(symptom, Span::until(agent.uptime), []))
+}
+
+fn departure(evidence: &Evidence<'_>) -> Option<Finding> {
+    let record = evidence
+        .latest(|observation| matches!(observation, Observation::Left | Observation::Removed))?;
+    let span = Span::of(record);
+    // To other members, the removal of a live member looks like a graceful leave.
+    let remover = evidence.entries().find(|(_, other)| {
+        other.observation == Observation::RemovedLocally
+            && other.last_age.abs_diff(record.last_age) <= INCIDENT_WINDOW
+    });
+    let symptom = match (remover, &record.observation) {
+        (None, Observation::Left) => Symptom::Left,
+        _ => Symptom::Removed(remover.map(|(report, _)| report.reporter.clone())),
+    };
+    Some(Finding::new(symptom, span, []))
+}
+
+fn address_change(evidence: &Evidence<'_>) -> Option<Finding> {
+    let record =
+        evidence.latest(|observation| matches!(observation, Observation::AddressChanged(_)))?;
+    let Observation::AddressChanged(addrs) = &record.observation else {
+        return None;
+    };
+    let symptom = Symptom::AddressChanged(addrs.0, addrs.1);
+    Some(Finding::new(symptom, Span::until(record.last_age), []))
+}
+
+fn name_conflict(evidence: &Evidence<'_>) -> Option<Finding> {
+    let record =
+        evidence.latest(|observation| matches!(observation, Observation::NameConflict(_)))?;
+    let Observation::NameConflict(addrs) = &record.observation else {
+        return None;
+    };
+    // Every move begins as a conflict, and alive messages with the old address circulate for a while afterwards.
+    let is_move = address_change(evidence)
+        .is_some_and(|moved| moved.span.last_age <= record.last_age.saturating_add(SETTLE_TIME));
+    let symptom = Symptom::NameConflict(addrs.0, addrs.1);
+    (!is_move).then(|| Finding::new(symptom, Span::of(record), []))
+}
+
+fn address_in_use(evidence: &Evidence<'_>) -> Option<Finding> {
+    let (report, record) = evidence
+        .entries()
+        .find(|(_, record)| record.observation == Observation::MisdirectedPing)?;
+    let mut candidates = vec![Cause::DuplicateAddress];
+    if evidence.is_unresponsive {
+        candidates.insert(0, Cause::AddressReused);
+    }
+    let symptom = Symptom::AddressInUse(report.reporter.clone());
+    Some(Finding::new(symptom, Span::of(record), candidates))
+}
+
+fn subject_stall(evidence: &Evidence<'_>) -> Option<Finding> {
+    let stalls = evidence.matching(|observation| matches!(observation, Observation::Stalled(_)));
+    stall_finding(Vec::new(), stalls)
+}
+
+/// Stalls of other members matter if they account for all trouble with the subject, or if they affected most reporters. In that
+/// case, a healthy subject saw most of its peers fail.
+fn peer_stalls(evidence: &Evidence<'_>) -> Option<Finding> {
+    let latest_problem = latest_age(evidence.reports, Observation::is_problem);
+    let horizon = latest_problem.map_or(INCIDENT_WINDOW, |_| evidence.horizon);
+    let has_stalled = |report: &Report| {
+        let stall = report.agent.stall.as_ref();
+        stall.is_some_and(|stall| stall.last_age <= horizon)
+    };
+    let stalled: Vec<&Report> = evidence
+        .peer_reports()
+        .filter(|report| has_stalled(report))
+        .collect();
+    let observers = evidence.observers();
+    let are_observers = !observers.is_empty() && observers.into_iter().all(has_stalled);
+    let are_majority = 2 * stalled.len() > evidence.reports.len();
+    if evidence.is_unresponsive || !are_observers && !are_majority {
+        return None;
+    }
+    let stalls = stalled.iter().flat_map(|report| &report.agent.stall);
+    stall_finding(reporter_names(stalled.iter().copied()), stalls)
+}
+
+fn stall_finding<'a>(
+    peers: Vec<String>,
+    stalls: impl Iterator<Item = &'a Record> + Clone,
+) -> Option<Finding> {
+    let span = Span::covering(stalls.clone())?;
+    let (mut longest, mut total) = (0, 0u32);
+    for record in stalls {
+        if let Observation::Stalled(millis) = record.observation {
+            longest = millis.max(longest);
+            total = total.saturating_add(millis.saturating_mul(record.count));
+        }
+    }
+    let symptom = Symptom::Stalled {
+        peers,
+        millis: longest,
+    };
+    Some(Finding {
+        is_tentative: total < LONG_STALL,
+        ..Finding::new(symptom, span, [Cause::Suspended, Cause::Overloaded])
+    })
+}
+
+/// A mismatch shows only that two sides differ. The side with fewer members is the one to fix.
+fn key_mismatch(evidence: &Evidence<'_>) -> Option<Finding> {
+    let span = tcp_span(evidence, TcpOutcome::KeyMismatch)?;
+    let agent = &evidence.reports.first()?.agent;
+    let local = Cause::WrongKey(reporter_names(evidence.reports));
+    let remote = Cause::WrongKey(Vec::new());
+    let local_side = agent.live_count.saturating_add(1);
+    let candidates = if local_side > agent.lost_count.max(1) {
+        vec![remote]
+    } else if local_side < agent.lost_count {
+        vec![local]
+    } else {
+        vec![local, remote]
+    };
+    Some(Finding::new(Symptom::KeyMismatch, span, candidates))
+}
+
+fn rejection(evidence: &Evidence<'_>) -> Option<Finding> {
+    let span = tcp_span(evidence, TcpOutcome::Rejected)?;
+    Some(Finding::new(Symptom::Rejected, span, []))
+}
+
+/// Pings arrive from a subject that acks none. A recovering subject also does that briefly, so the pings must either continue
+/// for a while, or be the last that was heard of the subject.
+fn one_way(evidence: &Evidence<'_>) -> Option<Finding> {
+    if ProbeStats::new(evidence).is_lossy(evidence) {
+        return None;
+    }
+    let last_ack = latest_age(evidence.reports, is_ack).filter(|_| evidence.is_unresponsive);
+    let pings = evidence
+        .matching(|observation| matches!(observation, Observation::PingFrom(_)))
+        .filter(|ping| {
+            last_ack.is_none_or(|age| ping.last_age.saturating_add(ROUND_TRIP_MAX) < age)
+        });
+    let span = Span::covering(pings.clone())?;
+    let last_seen = latest_age(evidence.reports, is_sign_of_life).unwrap_or(u32::MAX);
+    let is_sustained = span.first_age.saturating_sub(span.last_age) >= SETTLE_TIME / 2;
+    let is_last_heard = evidence.is_unresponsive
+        && span.first_age >= ROUND_TRIP_MAX
+        && last_seen > span.last_age.saturating_add(ROUND_TRIP_MAX);
+    let latest_ping = pings.min_by_key(|ping| ping.last_age)?;
+    let Observation::PingFrom(source) = latest_ping.observation else {
+        return None;
+    };
+    let advertised = evidence.reports.iter().find_map(|report| report.addr);
+    let advertised = advertised.unwrap_or(source);
+    let candidates = if source == advertised {
+        vec![Cause::InboundBlocked]
+    } else if source.ip() == advertised.ip() {
+        vec![Cause::InboundBlocked, Cause::WrongAdvertiseAddress]
+    } else {
+        vec![Cause::WrongAdvertiseAddress, Cause::InboundBlocked]
+    };
+    let symptom = Symptom::OneWay { source, advertised };
+    (is_sustained || is_last_heard).then(|| Finding::new(symptom, span, candidates))
+}
+
+/// The latest response from the subject's host that was not an ack: a refused or closed connection.
+fn tcp_response(evidence: &Evidence<'_>) -> Option<Finding> {
+    let (outcome, span) = [TcpOutcome::Refused, TcpOutcome::Closed]
+        .into_iter()
+        .filter_map(|outcome| Some((outcome, tcp_span(evidence, outcome)?)))
+        .min_by_key(|(_, span)| span.last_age)?;
+    let (symptom, mut candidates) = match (outcome, evidence.was_running(span)) {
+        (TcpOutcome::Refused, false) => (Symptom::ConnectionRefused, vec![Cause::AgentStopped]),
+        (TcpOutcome::Refused, true) => (Symptom::ConnectionRefused, vec![Cause::DuplicateAddress]),
+        (_, false) => (Symptom::ForeignListener, vec![Cause::AddressReused]),
+        (_, true) => (Symptom::ForeignListener, vec![Cause::DuplicateAddress]),
+    };
+    candidates.push(match outcome {
+        TcpOutcome::Refused => Cause::FirewallRejects,
+        // An agent closes a stream with another label without responding.
+        _ => Cause::WrongKey(Vec::new()),
+    });
+    Some(Finding::new(symptom, span, candidates))
+}
+
+/// The only members that had trouble reaching the subject also had trouble with most of their other peers.
+fn faulty_observers(evidence: &Evidence<'_>) -> Option<Finding> {
+    let observers = evidence.observers();
+    let names = reporter_names(observers.iter().copied());
+    // A healthy bystander has trouble with the observers at most.
+    let has_bystander = evidence.peer_reports().any(|report| {
+        !names.contains(&report.reporter) && report.degraded_peer_count as usize <= names.len()
+    });
+    let are_suspect = observers
+        .iter()
+        .all(|report| report.has_widespread_trouble());
+    if evidence.is_unresponsive || observers.is_empty() || !are_suspect || !has_bystander {
+        return None;
+    }
+    let span = Span::covering(evidence.matching(Observation::is_problem))?;
+    Some(peers_failing(names, span))
+}
+
+/// No member had trouble reaching the subject, but the subject had trouble reaching most members.
+fn subject_loses_peers(evidence: &Evidence<'_>) -> Option<Finding> {
+    let report = evidence.self_report()?;
+    let isolated = evidence.latest(|observation| matches!(observation, Observation::Isolated(_)));
+    // With a single peer, that peer's failure is the simpler explanation.
+    let is_affected =
+        report.peer_count > 1 && (isolated.is_some() || report.has_widespread_trouble());
+    let span = isolated.map_or(Span::NOW, Span::of);
+    is_affected.then(|| peers_failing(vec![report.reporter.clone()], span))
+}
+
+fn peers_failing(observers: Vec<String>, span: Span) -> Finding {
+    let mut candidates = vec![Cause::ObserverNetwork(observers.clone())];
+    candidates.extend((observers.len() > 1).then_some(Cause::Partition));
+    candidates.push(Cause::PeersDown);
+    Finding::new(Symptom::PeersFailing(observers), span, candidates)
+}
+
+/// One uninterrupted period in which the subject sent nothing.
+fn outage(evidence: &Evidence<'_>) -> Option<Finding> {
+    let stats = ProbeStats::new(evidence);
+    let has_failed = evidence.latest(Observation::is_departure).is_some();
+    let is_confirmed = evidence.is_down || has_failed || stats.unacked >= SAMPLES_MIN;
+    if !is_confirmed || stats.is_lossy(evidence) {
+        return None;
+    }
+    let connected = tcp_attempts(evidence, TcpOutcome::NoResponse);
+    let unconnected = tcp_attempts(evidence, TcpOutcome::ConnectFailed);
+    let span = Span::covering(connected.clone().chain(unconnected.clone()))?;
+    let (connected, unconnected) = (connected.count(), unconnected.count());
+    let (symptom, mut candidates) = if connected > unconnected {
+        let candidates = vec![Cause::Suspended, Cause::Overloaded, Cause::AddressReused];
+        (Symptom::Unresponsive, candidates)
+    } else {
+        (Symptom::Unreachable, unreachable_causes(evidence, span))
+    };
+    if stats.is_intermittent && symptom == Symptom::Unreachable {
+        candidates.push(Cause::LinkFlapping);
+    }
+    // A lossy path lets some TCP handshakes through.
+    if stats.is_intermittent || connected > 0 && unconnected > 0 {
+        candidates.push(Cause::PacketLoss);
+    }
+    Some(Finding::new(symptom, span, candidates))
+}
+
+fn unreachable_causes(evidence: &Evidence<'_>, span: Span) -> Vec<Cause> {
+    let mut candidates = Vec::new();
+    let reports = evidence.peer_reports();
+    // This includes a cluster of two, in which neither node can tell whose network failed.
+    let are_cut_off = reports
+        .clone()
+        .all(|report| report.peer_count == 0 || report.has_widespread_trouble());
+    if reports.clone().any(|report| report.degraded_peer_count > 0) {
+        candidates.push(Cause::Partition);
+    }
+    // An agent that noticed its own isolation was neither down nor suspended.
+    let isolated = evidence.latest(|observation| matches!(observation, Observation::Isolated(_)));
+    match (evidence.was_running(span), isolated) {
+        (false, _) => candidates.push(Cause::HostDown),
+        (true, None) => candidates.push(Cause::Suspended),
+        (true, Some(_)) => {}
+    }
+    candidates.push(Cause::LinkDown);
+    candidates.extend(are_cut_off.then(|| Cause::ObserverNetwork(reporter_names(reports))));
+    candidates
+}
+
+fn no_peers(evidence: &Evidence<'_>) -> Option<Finding> {
+    let is_alone = evidence.self_report()?.peer_count == 0;
+    is_alone.then(|| Finding::new(Symptom::NoPeers, Span::NOW, []))
+}
+
+fn unconfirmed(evidence: &Evidence<'_>) -> Option<Finding> {
+    let accusation = evidence
+        .entries()
+        .find_map(|(_, record)| match &record.observation {
+            Observation::Suspected(accuser, _) | Observation::Failed(Some(accuser)) => {
+                Some((accuser.to_string(), Span::of(record)))
+            }
+            _ => None,
+        });
+    let (accuser, span) = accusation.unzip();
+    (accuser.is_some() || evidence.is_down).then(|| Finding {
+        is_tentative: accuser.is_none(),
+        ..Finding::new(
+            Symptom::Unconfirmed(accuser.filter(|name| !name.is_empty())),
+            span.unwrap_or(Span::NOW),
+            [],
+        )
+    })
+}
+
+fn tcp_attempts<'a>(
+    evidence: &Evidence<'a>,
+    outcome: TcpOutcome,
+) -> impl Iterator<Item = &'a Record> + Clone {
+    evidence.matching(move |observation| evidence.tcp_outcome(observation) == Some(outcome))
+}
+
+fn tcp_span(evidence: &Evidence<'_>, outcome: TcpOutcome) -> Option<Span> {
+    Span::covering(tcp_attempts(evidence, outcome))
+}

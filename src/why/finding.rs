@@ -1,0 +1,112 @@
+//! The result of a diagnosis: observed symptoms, each with its candidate causes.
+
+use std::net::SocketAddr;
+
+use super::connectivity::ProbeStats;
+use super::evidence::Span;
+use super::report::LastRun;
+
+/// A symptom, when it was observed, and what may have caused it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Finding {
+    pub symptom: Symptom,
+    /// The causes that fit the evidence, most likely first. Empty if the symptom needs no further explanation.
+    pub candidates: Vec<Cause>,
+    pub span: Span,
+    /// Whether there is too little evidence to tell the symptom from ordinary noise, such as a single lost packet.
+    pub is_tentative: bool,
+}
+
+impl Finding {
+    pub(crate) fn new(symptom: Symptom, span: Span, candidates: impl Into<Vec<Cause>>) -> Self {
+        Self {
+            symptom,
+            candidates: candidates.into(),
+            span,
+            is_tentative: false,
+        }
+    }
+}
+
+/// Something that members observed directly.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Symptom {
+    /// The subject left gracefully.
+    Left,
+    /// The subject was removed with `force-leave`, on the given member if known.
+    Removed(Option<String>),
+    /// The subject moved from the first address to the second.
+    AddressChanged(SocketAddr, SocketAddr),
+    /// Agents at both addresses use the subject's name.
+    NameConflict(SocketAddr, SocketAddr),
+    /// The given member receives the pings that are addressed to the subject.
+    AddressInUse(String),
+    /// The subject's agent started after the other members first knew it.
+    Restarted { last_run: LastRun, rebooted: bool },
+    /// The event loops of `peers` stalled, or that of the subject if `peers` is empty.
+    Stalled { peers: Vec<String>, millis: u32 },
+    /// The subject knows no other members.
+    NoPeers,
+    /// No member responds to any of the reporters.
+    Isolated {
+        reporters: Vec<String>,
+        receives_pings: bool,
+    },
+    /// These members had trouble reaching most of their peers, and no other member had trouble reaching the subject.
+    PeersFailing(Vec<String>),
+    /// Traffic exchanged with the subject could not be decrypted, or had another label.
+    KeyMismatch,
+    /// The subject's agent responded with an error.
+    Rejected,
+    /// The subject sends pings from `source`, but does not ack pings to `advertised`.
+    OneWay {
+        source: SocketAddr,
+        advertised: SocketAddr,
+    },
+    /// The subject's host refused TCP connections.
+    ConnectionRefused,
+    /// A process accepts connections at the subject's address, but does not identify itself as the subject.
+    ForeignListener,
+    /// The subject's host accepted TCP connections, but no data arrived.
+    Unresponsive,
+    /// Neither UDP nor TCP reached the subject's host.
+    Unreachable,
+    /// Some probes or push/pulls failed, but the subject responded in between.
+    Degraded(ProbeStats),
+    /// The subject was suspected or declared failed, by the given member if known, and no report shows why.
+    Unconfirmed(Option<String>),
+}
+
+/// A possible explanation of a [`Symptom`], which members cannot observe directly.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Cause {
+    AgentStopped,
+    /// The agent is reachable again, but no reconnect attempt has found it yet.
+    #[cfg(feature = "cli")]
+    RejoinPending,
+    Suspended,
+    Overloaded,
+    HostDown,
+    /// The observer is healthy, and the members that it could not reach were all down or suspended.
+    PeersDown,
+    /// These members have the wrong encryption key or label, or the remote agent has if the list is empty.
+    WrongKey(Vec<String>),
+    WrongAdvertiseAddress,
+    AddressReused,
+    DuplicateAddress,
+    LinkDown,
+    LinkFlapping,
+    Partition,
+    /// The subject is healthy, and the network failed at these members, which observed the problem.
+    ObserverNetwork(Vec<String>),
+    FirewallRejects,
+    InboundBlocked,
+    UdpBlocked,
+    TcpBlocked,
+    /// Direct traffic between two members is lost, although both reach the rest of the cluster.
+    BrokenPath,
+    /// A path MTU black hole.
+    LargePacketsDropped,
+    PacketLoss,
+    HighLatency,
+}

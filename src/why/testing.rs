@@ -1,0 +1,103 @@
+//! Builders for reports about the subject `db`, in a cluster of five. All ages are in seconds.
+
+use std::net::SocketAddr;
+
+use super::{AgentState, Record, Report};
+use crate::gossip::diagnostics::journal::{AckPath, DegradedProbe, Observation, TcpOutcome};
+use crate::model::MemberStatus;
+
+pub(crate) const SUBJECT: &str = "db";
+
+pub(crate) fn addr(octet: u8) -> SocketAddr {
+    SocketAddr::from(([10, 0, 0, octet], 7946))
+}
+
+/// An observation that occurred once.
+pub(crate) fn once(age: u32, observation: Observation) -> Record {
+    repeated(1, age, age, observation)
+}
+
+pub(crate) fn repeated(count: u32, first: u32, last: u32, observation: Observation) -> Record {
+    Record {
+        first_age: first * 1000,
+        last_age: last * 1000,
+        count,
+        observation,
+    }
+}
+
+pub(crate) fn probe(ack: AckPath, tcp: TcpOutcome, packet_bytes: u32) -> Observation {
+    Observation::DegradedProbe(Box::new(DegradedProbe {
+        ack,
+        tcp,
+        relays: vec!["n2".into()],
+        packet_bytes,
+    }))
+}
+
+/// A probe that was never acked.
+pub(crate) fn unacked(tcp: TcpOutcome) -> Observation {
+    probe(AckPath::None, tcp, 80)
+}
+
+/// A probe that was acked on a fallback path or late.
+pub(crate) fn acked(ack: AckPath) -> Observation {
+    probe(ack, TcpOutcome::Acked, 80)
+}
+
+pub(crate) fn failed() -> Observation {
+    Observation::Failed(Some("n1".into()))
+}
+
+/// The report of a healthy, long-running member that lists the subject as alive.
+pub(crate) fn alive(reporter: &str, records: impl Into<Vec<Record>>) -> Report {
+    Report {
+        reporter: reporter.to_owned(),
+        status: MemberStatus::Alive,
+        addr: Some(addr(4)),
+        peer_count: 3,
+        agent: AgentState {
+            uptime: 1_000_000_000,
+            live_count: 3,
+            ..AgentState::default()
+        },
+        records: records.into(),
+        ..Report::default()
+    }
+}
+
+/// Like [`alive`], but the reporter lists the subject as failed.
+pub(crate) fn down(reporter: &str, records: impl Into<Vec<Record>>) -> Report {
+    Report {
+        status: MemberStatus::Failed,
+        ..alive(reporter, records)
+    }
+}
+
+/// Modifiers for test reports.
+impl Report {
+    /// The reporter had trouble reaching this many of its three other peers.
+    pub(crate) const fn with_degraded_peers(mut self, count: u32) -> Self {
+        self.degraded_peer_count = count;
+        self
+    }
+
+    /// The reporter has no live peers, and has lost this many.
+    pub(crate) const fn with_all_peers_lost(mut self, count: u32) -> Self {
+        self.agent.live_count = 0;
+        self.agent.lost_count = count;
+        self
+    }
+
+    pub(crate) const fn with_uptime(mut self, agent: u32, host: u32) -> Self {
+        self.agent.uptime = agent * 1000;
+        self.agent.host_uptime = Some(host * 1000);
+        self
+    }
+
+    /// The reporter stalled for 15 seconds, until `age` seconds ago.
+    pub(crate) fn with_stall(mut self, age: u32) -> Self {
+        self.agent.stall = Some(once(age, Observation::Stalled(15_000)));
+        self
+    }
+}
