@@ -148,8 +148,7 @@ impl ProbeStats {
             .self_report()
             .is_some_and(|report| report.degraded_peer_count == 0 && span.last_age < RECENT / 2);
         let failures = self.small_lost.saturating_add(self.connect_failures);
-        let is_inbound_only =
-            subject_reaches_all && self.small_lost > 0 && failures > SAMPLES_MIN;
+        let is_inbound_only = subject_reaches_all && self.small_lost > 0 && failures > SAMPLES_MIN;
         let is_size_dependent = (self.largest_lost_bytes >= LARGE_PACKET_BYTES
             || self.stalled_streams > 0)
             && self.largest_acked_bytes < self.largest_lost_bytes.max(LARGE_PACKET_BYTES)

@@ -34,11 +34,12 @@ macro_rules! test_with_and_without_serf {
 
 #[path = "../common/mod.rs"]
 mod common;
+mod faults;
 mod found_again;
 mod moves;
 mod shared;
 mod stage;
 mod star;
 mod strangers;
-mod troubles;
 mod why;
+mod why_matrix;

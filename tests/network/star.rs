@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use crate::common::agent::Kind::{self, Serfling};
+use crate::faults::drop_at;
 use crate::stage::{Network, PATIENCE, together, until};
-use crate::why::drop_at;
 
 test_with_and_without_serf!(star);
 

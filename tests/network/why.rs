@@ -1,290 +1,223 @@
-//! `serfling why` identifies the cause of each fault. Faults are injected at one member of a cluster, or at a member that
-//! suspects it.
+//! `serfling why` converges on the cause of each fault, and does not contradict that cause in the meantime. `why_matrix` covers
+//! more faults, at fixed times.
 
-use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::process::Signal;
+use serde_json::Value;
 
-use crate::common::Killed;
 use crate::common::agent::Kind::{self, Serfling};
+use crate::faults::{
+    Cluster, DB, JOIN_FLAGS, KEY_FLAGS, drop_at, drop_packets, drop_randomly, latest_causes,
+    reject_inbound, renumber, suspend, why_json, why_text, with_cluster,
+};
 use crate::stage::{Host, Network, Node, PATIENCE, together, until};
 
-test_with_and_without_serf!(cut_cable, killed, stopped);
-
-pub(crate) const JOIN: &str = "-retry-join=10.0.0.1 -retry-interval=1s";
-
-/// Runs `why` on a machine and returns its JSON output.
-pub(crate) fn why(host: &Host, name: &str) -> serde_json::Value {
-    let words = [Serfling.program(), "why", "-format=json", name];
-    let output = host.inside.command(&words).output().unwrap();
-    serde_json::from_slice(&output.stdout).unwrap_or_default()
-}
-
-/// Causes that `why` may report before it has enough evidence. The last three can be true on a busy machine, which may stall any
-/// member.
-const BEFORE: [&str; 8] = [
-    "-",
+/// Causes that `why` may report before it has enough evidence. The last five can also be true on a busy test machine, which may
+/// stall any member.
+const PROVISIONAL_CAUSES: [&str; 9] = [
     "healthy",
     "unconfirmed",
     "inconclusive",
+    "degraded",
     "packet-loss",
     "high-latency",
     "stalled",
+    "peers-stalled",
     "faulty-observer",
 ];
 
-/// Longer than the one minute for which spurious evidence from a busy machine still counts.
-const EVIDENCE_LASTS: Duration = Duration::from_secs(150);
+/// Pairs of an intermediate cause and the final cause. A suspended agent is unresponsive until it can report its own stall, and
+/// a replaced agent first stops and then looks like a foreign service.
+const INTERMEDIATE_CAUSES: [(&str, &str); 6] = [
+    ("agent-unresponsive", "stalled"),
+    ("agent-stopped", "key-mismatch"),
+    ("agent-stopped", "address-reused"),
+    ("foreign-service", "key-mismatch"),
+    ("foreign-service", "address-reused"),
+    ("no-peers", "key-mismatch"),
+];
 
-/// Waits until the agent on a machine reports `cause`. It must not report a wrong cause in the meantime.
-fn wait_cause(host: &Host, name: &str, cause: &str, nodes: &[&Node<'_>]) -> serde_json::Value {
-    wait_cause_while(host, name, cause, nodes, || {})
+/// Longer than the one minute for which spurious evidence from a busy machine still counts.
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(150);
+
+/// Polls the agent on `host` until it reports `cause` for `subject`, and returns that diagnosis.
+fn wait_for_cause(host: &Host, subject: &str, cause: &str, nodes: &[&Node<'_>]) -> Value {
+    wait_for_cause_with(host, subject, cause, nodes, || {})
 }
 
-/// Like `wait_cause`, but calls `show` before each check to make the fault observable.
-fn wait_cause_while(
+/// Like [`wait_for_cause`], but calls `stimulate` before each poll to make the fault observable.
+fn wait_for_cause_with(
     host: &Host,
-    name: &str,
+    subject: &str,
     cause: &str,
     nodes: &[&Node<'_>],
-    show: impl Fn(),
-) -> serde_json::Value {
-    let (mut seen, mut answer) = (BTreeMap::new(), serde_json::Value::Null);
-    let begin = Instant::now();
-    let known = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-        until(cause, EVIDENCE_LASTS, nodes, || {
-            show();
-            answer = why(host, name);
-            let named = answer["cause"].as_str().unwrap_or("-").to_owned();
-            seen.insert(named, answer.clone());
-            answer["cause"] == cause
-        });
-    }));
-    println!(
-        "{cause} after {:.1} s, with {:?}: {answer:#}",
-        begin.elapsed().as_secs_f32(),
-        seen.keys()
-    );
-    assert!(known.is_ok(), "{cause}: {answer:#}");
-    // Valid intermediate diagnoses: a suspended agent is unresponsive until it can report its own stall, and a replaced agent
-    // has stopped first.
-    let before = [
-        ("agent-unresponsive", "stalled"),
-        ("agent-stopped", "key-mismatch"),
-        ("agent-stopped", "address-reused"),
-    ];
-    let is_right = |seen: &str| seen == cause || before.contains(&(seen, cause));
-    let is_wrong = |seen: &str| !is_right(seen) && !BEFORE.contains(&seen);
-    if let Some((_, wrong)) = seen.iter().find(|(seen, _)| is_wrong(seen)) {
-        panic!("this came before {cause}: {wrong:#}");
-    }
-    answer
-}
-
-/// A cluster of n1, n2, n3 and db, on the machines 10.0.0.1 to 10.0.0.4.
-pub(crate) struct Cluster<'a> {
-    pub(crate) net: &'a Network,
-    pub(crate) hosts: &'a [Host; 4],
-    pub(crate) nodes: Vec<Node<'a>>,
-    /// An unrelated process on one of the machines.
-    pub(crate) other: Option<Killed>,
-}
-
-impl Cluster<'_> {
-    pub(crate) fn all(&self) -> Vec<&Node<'_>> {
-        self.nodes.iter().collect()
-    }
-
-    pub(crate) fn db(&self) -> &Node<'_> {
-        &self.nodes[3]
-    }
-
-    /// Waits until the others know that db has failed.
-    pub(crate) fn wait_failed(&self) {
-        for node in &self.nodes[..3] {
-            node.wait_log("EventMemberFailed: db");
+    stimulate: impl Fn(),
+) -> Value {
+    let (mut diagnosis, mut previous) = (Value::Null, Value::Null);
+    until(cause, DIAGNOSIS_TIMEOUT, nodes, || {
+        stimulate();
+        diagnosis = why_json(host, subject);
+        if diagnosis["verdict"] != previous {
+            previous = diagnosis["verdict"].clone();
+            println!("{previous}");
         }
-    }
+        let Some(reported) = diagnosis["cause"].as_str() else {
+            return false;
+        };
+        assert!(
+            latest_causes(&diagnosis).contains(&cause)
+                || PROVISIONAL_CAUSES.contains(&reported)
+                || INTERMEDIATE_CAUSES.contains(&(reported, cause)),
+            "wrong diagnosis before {cause}: {diagnosis:#}"
+        );
+        reported == cause
+    });
+    diagnosis
 }
 
 /// Injects a fault and waits until n1 reports `cause` for db.
-fn check(flags: &str, cause: &str, make: impl FnOnce(&mut Cluster<'_>)) -> serde_json::Value {
-    check_kind(Serfling, flags, cause, make)
+fn diagnose(cause: &str, inject: impl FnOnce(&mut Cluster<'_>)) -> Value {
+    diagnose_with(Serfling, "", cause, inject)
 }
 
-/// Like `check`, with the given implementation for db.
-fn check_kind(
-    kind: Kind,
+/// Like [`diagnose`], with the given implementation for db and flags for all agents.
+fn diagnose_with(
+    db_kind: Kind,
     flags: &str,
     cause: &str,
-    make: impl FnOnce(&mut Cluster<'_>),
-) -> serde_json::Value {
-    in_cluster(kind, flags, |it| {
-        make(it);
-        wait_cause(&it.hosts[0], "db", cause, &it.all())
+    inject: impl FnOnce(&mut Cluster<'_>),
+) -> Value {
+    with_cluster(db_kind, flags, |cluster| {
+        inject(cluster);
+        wait_for_cause(&cluster.hosts[0], "db", cause, &cluster.all_nodes())
     })
 }
 
-/// Starts a cluster, in which db is an agent of this kind.
-pub(crate) fn in_cluster<T>(
-    kind: Kind,
-    flags: &str,
-    then: impl FnOnce(&mut Cluster<'_>) -> T,
-) -> T {
-    let net = Network::new();
-    let hosts: [_; 4] = net.hosts();
-    let flags = format!("{JOIN} {flags}");
-    let names = [
-        ("n1", Serfling),
-        ("n2", Serfling),
-        ("n3", Serfling),
-        ("db", kind),
-    ];
-    let nodes = hosts.iter().zip(names);
-    let nodes = nodes.map(|(host, (name, kind))| {
-        host.start(
-            kind,
-            name,
-            &format!("{flags} -snapshot={}", net.snapshot(name)),
-        )
-    });
-    let mut cluster = Cluster {
-        net: &net,
-        hosts: &hosts,
-        nodes: nodes.collect(),
-        other: None,
-    };
-    together(PATIENCE, &cluster.all());
-    then(&mut cluster)
+#[track_caller]
+fn assert_contains(text: &Value, expected: &str) {
+    assert!(text.as_str().unwrap().contains(expected), "{text}");
 }
 
-/// Drops packets that match the rule on a machine, in both directions.
-pub(crate) fn drop_packets(host: &Host, rule: &str) {
-    for hook in ["input", "output"] {
-        drop_at(host, hook, rule);
-    }
+test_with_and_without_serf!(
+    disconnected_host_is_unreachable,
+    killed_agent_is_stopped,
+    suspended_agent_is_unresponsive
+);
+
+fn disconnected_host_is_unreachable(kind: Kind) {
+    diagnose_with(kind, "", "unreachable", |cluster| cluster.disconnect_db());
 }
 
-/// Drops matching packets in one direction, `input` or `output`. Loopback traffic is unaffected.
-pub(crate) fn drop_at(host: &Host, hook: &str, rule: &str) {
-    let chain = format!("add chain inet cut {hook} {{ type filter hook {hook} priority 0; }}");
-    let interface = if hook == "input" {
-        "iifname"
-    } else {
-        "oifname"
-    };
-    let rule = format!("add rule inet cut {hook} {interface} eth0 {rule} drop");
-    host.inside
-        .run(&["nft", &format!("add table inet cut; {chain}; {rule}")]);
-}
-
-fn cut_cable(kind: Kind) {
-    check_kind(kind, "", "unreachable", |it| it.net.cut(&[&it.hosts[3]]));
-}
-
-fn killed(kind: Kind) {
-    check_kind(kind, "", "agent-stopped", |it| {
-        it.db().agent.signal(Signal::KILL);
-        let says = |node: &Node<'_>| {
-            let line = "db has failed: the host was up but refused";
-            node.agent.log().contains(line)
-        };
-        until("a log names the cause", PATIENCE, &it.all(), || {
-            it.nodes[..3].iter().any(says)
-        });
+fn killed_agent_is_stopped(kind: Kind) {
+    diagnose_with(kind, "", "agent-stopped", |cluster| {
+        cluster.stop_db(Signal::KILL);
+        let log_line = "db has failed: the host was up but refused";
+        until(
+            "the cause is logged",
+            PATIENCE,
+            &cluster.all_nodes(),
+            || {
+                cluster.nodes[..DB]
+                    .iter()
+                    .any(|node| node.agent.log().contains(log_line))
+            },
+        );
     });
 }
 
-fn stopped(kind: Kind) {
-    check_kind(kind, "", "agent-unresponsive", |it| {
-        it.db().agent.signal(Signal::STOP)
+fn suspended_agent_is_unresponsive(kind: Kind) {
+    diagnose_with(kind, "", "agent-unresponsive", |cluster| {
+        cluster.db().agent.signal(Signal::STOP);
     });
 }
 
 #[test]
 #[ignore = "needs namespaces"]
-fn killed_of_two() {
+fn kill_is_diagnosed_in_cluster_of_two() {
     let net = Network::new();
-    let [one, two] = net.hosts();
-    let a = one.start(Serfling, "a", "");
-    let b = two.start(Serfling, "b", JOIN);
+    let [host_a, host_b] = net.hosts();
+    let a = host_a.start(Serfling, "a", "");
+    let b = host_b.start(Serfling, "b", JOIN_FLAGS);
     together(PATIENCE, &[&a, &b]);
     b.agent.signal(Signal::KILL);
-    wait_cause(&one, "b", "agent-stopped", &[&a, &b]);
+    wait_for_cause(&host_a, "b", "agent-stopped", &[&a, &b]);
 }
 
-/// The node has the wrong key from the start, so it never becomes a member.
 #[test]
 #[ignore = "needs namespaces"]
-fn stranger() {
+fn node_that_never_joined_is_identified_by_key_mismatch() {
     let net = Network::new();
-    let [one, two] = net.hosts();
-    let a = one.start(Serfling, "a", "-encrypt=AQEBAQEBAQEBAQEBAQEBAQ==");
-    let b = two.start(
-        Serfling,
-        "b",
-        &format!("{JOIN} -encrypt=AgICAgICAgICAgICAgICAg=="),
-    );
-    wait_cause(&two, "b", "no-peers", &[&a, &b]);
-    until("it is told apart by its key", PATIENCE, &[&a, &b], || {
-        let words = [Serfling.program(), "why", "b"];
-        let output = one.inside.command(&words).output().unwrap();
-        String::from_utf8_lossy(&output.stderr).contains("10.0.0.2 (encryption key mismatch)")
+    let [host_a, host_b] = net.hosts();
+    let a = host_a.start(Serfling, "a", KEY_FLAGS[0]);
+    let b = host_b.start(Serfling, "b", &format!("{JOIN_FLAGS} {}", KEY_FLAGS[1]));
+    wait_for_cause(&host_b, "b", "key-mismatch", &[&a, &b]);
+    until("the hint lists b's address", PATIENCE, &[&a, &b], || {
+        why_text(&host_a, &["b"]).contains("10.0.0.2 (encryption key mismatch)")
     });
 }
 
-/// The node restarts before it is declared failed, which takes half a minute with this profile.
+/// With the WAN profile, it takes half a minute to declare a member failed.
 #[test]
 #[ignore = "needs namespaces"]
-fn restarted() {
-    let answer = check("-profile=wan", "agent-stopped", |it| {
-        it.db().agent.signal(Signal::KILL);
-        it.nodes[0].wait_log("Suspect db has failed");
-        it.nodes[3] = it.hosts[3].start(Serfling, "db", JOIN);
-        it.nodes[3].wait_log("agent: Join completed");
+fn restart_before_failure_is_detected() {
+    let diagnosis = diagnose_with(Serfling, "-profile=wan", "agent-stopped", |cluster| {
+        cluster.stop_db(Signal::KILL);
+        cluster.nodes[0].wait_log("Suspect db has failed");
+        cluster.replace_db("db", JOIN_FLAGS);
+        cluster.db().wait_log("agent: Join completed");
     });
-    assert_eq!(answer["failures"], 0, "{answer:#}");
+    assert_eq!(diagnosis["failures"], 0, "{diagnosis:#}");
 }
 
 #[test]
 #[ignore = "needs namespaces"]
-fn paused() {
-    let answer = check("", "stalled", |it| {
-        it.db().agent.signal(Signal::STOP);
-        it.wait_failed();
-        it.db().agent.signal(Signal::CONT);
-        it.nodes[0].wait_log("EventMemberJoin: db");
+fn resumed_agent_reports_stall() {
+    let diagnosis = diagnose("stalled", |cluster| {
+        cluster.db().agent.signal(Signal::STOP);
+        cluster.wait_for_failure();
+        cluster.db().agent.signal(Signal::CONT);
+        cluster.wait_for_recovery();
     });
-    assert_eq!(answer["failures"], 1, "{answer:#}");
-}
-
-/// Simulates CPU starvation of db.
-#[test]
-#[ignore = "needs namespaces"]
-fn busy() {
-    check("", "stalled", |it| {
-        for _ in 0..12 {
-            it.db().agent.signal(Signal::STOP);
-            std::thread::sleep(Duration::from_millis(900));
-            it.db().agent.signal(Signal::CONT);
-            std::thread::sleep(Duration::from_millis(50));
-        }
-    });
+    assert_eq!(diagnosis["failures"], 1, "{diagnosis:#}");
 }
 
 #[test]
 #[ignore = "needs namespaces"]
-fn udp_dropped() {
-    check("", "udp-blocked", |it| {
-        drop_packets(&it.hosts[3], "meta l4proto udp")
+fn starved_agent_reports_stall() {
+    diagnose("stalled", |cluster| cluster.starve_db());
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn healthy_member_is_not_blamed_for_suspended_peers() {
+    with_cluster(Serfling, "", |cluster| {
+        let peers: Vec<_> = cluster.nodes[..DB].iter().collect();
+        suspend(&peers, Duration::from_secs(10));
+        let nodes = cluster.all_nodes();
+        wait_for_cause(cluster.db_host(), "db", "peers-stalled", &nodes);
+        wait_for_cause(cluster.db_host(), "n1", "stalled", &nodes);
+    });
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn blocked_udp_is_diagnosed_with_and_without_name() {
+    with_cluster(Serfling, "", |cluster| {
+        drop_packets(cluster.db_host(), "meta l4proto udp");
+        let nodes = cluster.all_nodes();
+        wait_for_cause(&cluster.hosts[0], "db", "udp-blocked", &nodes);
+        until("the summary lists db", DIAGNOSIS_TIMEOUT, &nodes, || {
+            let summary = why_text(&cluster.hosts[0], &[]);
+            summary.contains("\ndb is alive.") && summary.contains("UDP is blocked")
+        });
     });
 }
 
 /// Simulates a tunnel whose MTU is smaller than the peers assume.
 #[test]
 #[ignore = "needs namespaces"]
-fn large_dropped() {
+fn mtu_black_hole_is_diagnosed() {
     // The best evidence is a push/pull that hangs, so the state must not compress well, and push/pulls must be frequent.
     let tag: String = (1..=50_u32)
         .map(|number| format!("{:08x}", number.wrapping_mul(0x9e37_79b9)))
@@ -292,172 +225,205 @@ fn large_dropped() {
     let config = tempfile::Builder::new().suffix(".json").tempfile().unwrap();
     std::fs::write(&config, r#"{"push_pull_interval": "2s"}"#).unwrap();
     let flags = format!("-tag=long={tag} -config-file={}", config.path().display());
-    in_cluster(Serfling, &flags, |it| {
-        drop_packets(&it.hosts[3], "meta length gt 500");
+    with_cluster(Serfling, &flags, |cluster| {
+        drop_packets(cluster.db_host(), "meta length gt 500");
         // A ping is large only if it piggybacks pending broadcasts, and those drain quickly.
-        let news = format!("event -coalesce=false news {}", "x".repeat(400));
-        let show = || (0..10).for_each(|_| drop(it.nodes[0].ask(&news)));
-        wait_cause_while(&it.hosts[0], "db", "large-packets-dropped", &it.all(), show);
+        let command = format!("event -coalesce=false filler {}", "x".repeat(400));
+        let send_events = || (0..10).for_each(|_| drop(cluster.nodes[0].ask(&command)));
+        let (cause, nodes) = ("large-packets-dropped", cluster.all_nodes());
+        wait_for_cause_with(&cluster.hosts[0], "db", cause, &nodes, send_events);
     });
 }
 
 #[test]
 #[ignore = "needs namespaces"]
-fn deaf() {
-    check("", "inbound-blocked", |it| {
-        drop_at(&it.hosts[3], "input", "")
+fn dropped_inbound_traffic_is_diagnosed() {
+    diagnose("inbound-blocked", |cluster| {
+        drop_at(cluster.db_host(), "input", "")
     });
 }
 
 #[test]
 #[ignore = "needs namespaces"]
-fn refuses() {
-    check("", "inbound-blocked", |it| {
-        let rules = "add table inet cut; add chain inet cut input { type filter hook input priority 0; }; \
-                     add rule inet cut input ip protocol tcp reject with tcp reset; add rule inet cut input reject";
-        it.hosts[3].inside.run(&["nft", rules]);
-        // Until its packets are received, the host appears to be up without an agent.
-        it.wait_failed();
+fn rejected_inbound_traffic_is_diagnosed() {
+    diagnose("inbound-blocked", |cluster| {
+        reject_inbound(cluster.db_host())
     });
 }
 
 #[test]
 #[ignore = "needs namespaces"]
-fn one_direction() {
-    check("", "broken-path", |it| {
-        drop_at(&it.hosts[0], "input", "ip saddr 10.0.0.4");
+fn one_way_path_to_one_member_is_diagnosed() {
+    diagnose("broken-path", |cluster| {
+        drop_at(&cluster.hosts[0], "input", "ip saddr 10.0.0.4")
     });
 }
 
 #[test]
 #[ignore = "needs namespaces"]
-fn lossy() {
-    check("", "packet-loss", |it| {
-        drop_packets(&it.hosts[3], "numgen random mod 100 lt 30");
+fn random_packet_loss_is_diagnosed() {
+    diagnose("packet-loss", |cluster| {
+        drop_randomly(cluster.db_host(), 30)
     });
 }
 
 #[test]
 #[ignore = "needs namespaces"]
-fn accuser() {
-    let answer = check("", "faulty-observer", |it| {
-        drop_packets(&it.hosts[2], "numgen random mod 100 lt 40");
+fn lossy_observer_is_identified() {
+    let diagnosis = diagnose("faulty-observer", |cluster| {
+        drop_randomly(&cluster.hosts[2], 40)
     });
-    let verdict = answer["verdict"].as_str().unwrap();
-    assert!(verdict.contains("n3"), "{answer:#}");
-}
-
-/// Asks the disconnected agent about itself.
-#[test]
-#[ignore = "needs namespaces"]
-fn cut_off() {
-    let net = Network::new();
-    let [one, two, three] = net.hosts();
-    let a = one.start(Serfling, "a", "");
-    let b = two.start(Serfling, "b", JOIN);
-    let c = three.start(Serfling, "c", JOIN);
-    together(PATIENCE, &[&a, &b, &c]);
-    net.cut(&[&three]);
-    wait_cause(&three, "c", "isolated", &[&a, &b, &c]);
-    // The isolated node cannot know that its peers are healthy.
-    wait_cause(&three, "a", "isolated", &[&a, &b, &c]);
-}
-
-pub(crate) fn renumber(host: &Host) {
-    host.inside.ip("address del 10.0.0.4/24 dev eth0");
-    host.inside.ip("address add 10.0.0.9/24 dev eth0");
+    assert_contains(&diagnosis["verdict"], "n3");
 }
 
 #[test]
 #[ignore = "needs namespaces"]
-fn moved() {
-    check("", "address-changed", |it| renumber(&it.hosts[3]));
-}
-
-#[test]
-#[ignore = "needs namespaces"]
-fn moved_unannounced() {
-    let net = Network::new();
-    let [one, two, three] = net.hosts();
-    let a = one.start(Serfling, "a", "");
-    let b = two.start(Serfling, "b", JOIN);
-    let c = three.start(Serfling, "c", &format!("{JOIN} -advertise=10.0.0.3"));
-    together(PATIENCE, &[&a, &b, &c]);
-    three.inside.ip("address del 10.0.0.3/24 dev eth0");
-    three.inside.ip("address add 10.0.0.9/24 dev eth0");
-    wait_cause(&one, "c", "address-mismatch", &[&a, &b, &c]);
-}
-
-/// The machine is reinstalled under a different name.
-#[test]
-#[ignore = "needs namespaces"]
-fn address_taken() {
-    check("", "address-reused", |it| {
-        it.db().agent.signal(Signal::KILL);
-        until("it has ended", PATIENCE, &[], || !it.db().is_running());
-        it.nodes[3] = it.hosts[3].start(Serfling, "new", JOIN);
-    });
-}
-
-#[test]
-#[ignore = "needs namespaces"]
-fn wrong_key() {
-    let key = |byte: &str| format!("-encrypt={}==", byte.repeat(11));
-    check(&key("AQ"), "key-mismatch", |it| {
-        it.db().agent.signal(Signal::KILL);
-        until("it has ended", PATIENCE, &[], || !it.db().is_running());
-        it.nodes[3] = it.hosts[3].start(Serfling, "db", &format!("{JOIN} {}", key("Ag")));
-    });
-}
-
-#[test]
-#[ignore = "needs namespaces"]
-fn removed() {
-    let answer = check("", "removed", |it| {
-        it.db().agent.signal(Signal::KILL);
-        it.wait_failed();
-        it.nodes[1].ask("force-leave db");
-    });
-    let verdict = answer["verdict"].as_str().unwrap();
-    assert!(verdict.contains("n2"), "{answer:#}");
-}
-
-#[test]
-#[ignore = "needs namespaces"]
-fn left() {
-    check("", "left", |it| {
-        it.db().agent.signal(Signal::INT);
-        until("it has left", PATIENCE, &[], || !it.db().is_running());
-    });
-}
-
-#[test]
-#[ignore = "needs namespaces"]
-fn shared_name() {
-    check("", "name-conflict", |it| {
-        let other = it.net.host("10.0.0.5");
-        let clone = other.start(Serfling, "db", JOIN);
-        until("the clone ends", PATIENCE, &[], || !clone.is_running());
-    });
-}
-
-#[test]
-#[ignore = "needs namespaces"]
-fn flapping() {
-    let answer = check("", "agent-stopped", |it| {
-        for round in 0..3 {
-            it.db().agent.signal(Signal::KILL);
-            let known = |node: &Node<'_>| node.agent.log().matches("EventMemberFailed: db").count();
-            until("it has failed again", PATIENCE, &it.all(), || {
-                known(&it.nodes[0]) > round
-            });
-            if round < 2 {
-                it.nodes[3] = it.hosts[3].start(Serfling, "db", JOIN);
-                together(PATIENCE, &it.all());
-            }
+fn disconnected_agent_reports_its_own_isolation() {
+    with_cluster(Serfling, "", |cluster| {
+        cluster.disconnect_db();
+        // The isolated node cannot know that its peers are healthy.
+        for subject in ["db", "n1"] {
+            wait_for_cause(cluster.db_host(), subject, "isolated", &cluster.all_nodes());
         }
     });
-    assert_eq!(answer["failures"], 3, "{answer:#}");
-    let state = answer["state"].as_str().unwrap();
-    assert!(state.contains("It failed 3 times within"), "{answer:#}");
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn address_change_is_reported() {
+    diagnose("address-changed", |cluster| {
+        renumber(cluster.db_host(), "10.0.0.4")
+    });
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn stale_advertise_address_is_diagnosed() {
+    let net = Network::new();
+    let [host_a, host_b, host_c] = net.hosts();
+    let a = host_a.start(Serfling, "a", "");
+    let b = host_b.start(Serfling, "b", JOIN_FLAGS);
+    let c = host_c.start(Serfling, "c", &format!("{JOIN_FLAGS} -advertise=10.0.0.3"));
+    together(PATIENCE, &[&a, &b, &c]);
+    renumber(&host_c, "10.0.0.3");
+    wait_for_cause(&host_a, "c", "address-mismatch", &[&a, &b, &c]);
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn address_reused_by_new_member_is_diagnosed() {
+    diagnose("address-reused", |cluster| {
+        cluster.stop_db(Signal::KILL);
+        cluster.replace_db("new", JOIN_FLAGS);
+    });
+}
+
+/// The members no longer probe db when the other agent starts, so only the port check can notice it.
+#[test]
+#[ignore = "needs namespaces"]
+fn address_reused_by_another_cluster_after_failure_is_diagnosed() {
+    let diagnosis = diagnose("foreign-service", |cluster| {
+        cluster.stop_db(Signal::KILL);
+        cluster.wait_for_failure();
+        cluster.replace_db("stranger", "");
+    });
+    assert_contains(&diagnosis["verdict"], "the agent stopped or crashed");
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn return_on_blocked_port_is_diagnosed() {
+    with_cluster(Serfling, "", |cluster| {
+        cluster.stop_db(Signal::KILL);
+        cluster.wait_for_failure();
+        drop_at(
+            cluster.db_host(),
+            "input",
+            "meta l4proto { tcp, udp } th dport 7999",
+        );
+        cluster.replace_db("db", "-retry-join=10.0.0.1:7946 -bind=0.0.0.0:7999");
+        until(
+            "the new port is implicated",
+            DIAGNOSIS_TIMEOUT,
+            &cluster.all_nodes(),
+            || {
+                let diagnosis = why_json(&cluster.hosts[0], "db");
+                diagnosis["cause"] == "inbound-blocked"
+                    && diagnosis["verdict"].to_string().contains("10.0.0.4:7999")
+            },
+        );
+    });
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn wrong_key_is_attributed_to_same_node_on_both_sides() {
+    with_cluster(Serfling, KEY_FLAGS[0], |cluster| {
+        cluster.net.kill(&cluster.nodes[DB..]);
+        cluster.restart_db(KEY_FLAGS[1]);
+        let nodes = cluster.all_nodes();
+        let diagnosis = wait_for_cause(&cluster.hosts[0], "db", "key-mismatch", &nodes);
+        assert_eq!(latest_causes(&diagnosis), ["key-mismatch", "remote-key"]);
+        wait_for_cause(cluster.db_host(), "db", "key-mismatch", &nodes);
+        let summary = why_text(cluster.db_host(), &[]);
+        let first_paragraph = summary.split("\n\n").next().unwrap();
+        assert!(
+            first_paragraph.contains("wrong locally, on db"),
+            "{summary}"
+        );
+    });
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn removal_identifies_member_that_ran_force_leave() {
+    let diagnosis = diagnose("removed", |cluster| {
+        cluster.stop_db(Signal::KILL);
+        cluster.wait_for_failure();
+        cluster.nodes[1].ask("force-leave db");
+    });
+    assert_contains(&diagnosis["verdict"], "n2");
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn graceful_leave_is_reported() {
+    diagnose("left", |cluster| cluster.stop_db(Signal::INT));
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn duplicate_name_is_reported() {
+    diagnose("name-conflict", |cluster| {
+        let host = cluster.net.host("10.0.0.5");
+        let duplicate = host.start(Serfling, "db", JOIN_FLAGS);
+        until("the duplicate exits", PATIENCE, &[], || {
+            !duplicate.is_running()
+        });
+    });
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn repeated_failures_are_counted() {
+    let diagnosis = diagnose("agent-stopped", |cluster| {
+        for round in 1..=3 {
+            if round > 1 {
+                cluster.replace_db("db", JOIN_FLAGS);
+                together(PATIENCE, &cluster.all_nodes());
+            }
+            cluster.stop_db(Signal::KILL);
+            until(
+                "db has failed again",
+                PATIENCE,
+                &cluster.all_nodes(),
+                || {
+                    let log = cluster.nodes[0].agent.log();
+                    log.matches("EventMemberFailed: db").count() >= round
+                },
+            );
+        }
+    });
+    assert_eq!(diagnosis["failures"], 3, "{diagnosis:#}");
+    assert_contains(&diagnosis["state"], "It failed 3 times within");
 }

@@ -1,0 +1,189 @@
+//! A four-node cluster in network namespaces, and the faults that the tests of `serfling why` inject into it.
+
+use std::thread::sleep;
+use std::time::Duration;
+
+use rustix::process::Signal;
+use serde_json::Value;
+
+use crate::common::agent::Kind::{self, Serfling};
+use crate::stage::{Host, Network, Node, PATIENCE, together, until};
+
+/// The index of `db`, the member that most faults affect.
+pub(crate) const DB: usize = 3;
+pub(crate) const JOIN_FLAGS: &str = "-retry-join=10.0.0.1 -retry-interval=1s";
+/// Two different encryption keys.
+pub(crate) const KEY_FLAGS: [&str; 2] = [
+    "-encrypt=AQEBAQEBAQEBAQEBAQEBAQ==",
+    "-encrypt=AgICAgICAgICAgICAgICAg==",
+];
+
+/// The members n1, n2, n3 and db, on the hosts 10.0.0.1 to 10.0.0.4.
+pub(crate) struct Cluster<'a> {
+    pub(crate) net: &'a Network,
+    pub(crate) hosts: &'a [Host; 4],
+    pub(crate) nodes: Vec<Node<'a>>,
+}
+
+/// Runs `test` on a converged cluster. `db_kind` selects the implementation of db, and all agents get `flags`.
+pub(crate) fn with_cluster<T>(
+    db_kind: Kind,
+    flags: &str,
+    test: impl FnOnce(&mut Cluster<'_>) -> T,
+) -> T {
+    let net = Network::new();
+    let hosts: [_; 4] = net.hosts();
+    let members = [
+        ("n1", Serfling),
+        ("n2", Serfling),
+        ("n3", Serfling),
+        ("db", db_kind),
+    ];
+    let nodes = hosts.iter().zip(members).map(|(host, (name, kind))| {
+        let snapshot = net.snapshot(name);
+        host.start(
+            kind,
+            name,
+            &format!("{JOIN_FLAGS} {flags} -snapshot={snapshot}"),
+        )
+    });
+    let mut cluster = Cluster {
+        net: &net,
+        hosts: &hosts,
+        nodes: nodes.collect(),
+    };
+    together(PATIENCE, &cluster.all_nodes());
+    test(&mut cluster)
+}
+
+impl Cluster<'_> {
+    pub(crate) fn all_nodes(&self) -> Vec<&Node<'_>> {
+        self.nodes.iter().collect()
+    }
+
+    pub(crate) fn db(&self) -> &Node<'_> {
+        &self.nodes[DB]
+    }
+
+    pub(crate) const fn db_host(&self) -> &Host {
+        &self.hosts[DB]
+    }
+
+    /// Sends db a signal that ends it, and waits for it to exit.
+    pub(crate) fn stop_db(&self, signal: Signal) {
+        self.db().agent.signal(signal);
+        until("db has exited", PATIENCE, &[], || !self.db().is_running());
+    }
+
+    /// Starts an agent on db's host, in place of the one that has exited.
+    pub(crate) fn replace_db(&mut self, name: &str, flags: &str) {
+        self.nodes[DB] = self.hosts[DB].start(Serfling, name, flags);
+    }
+
+    /// Starts db again from its snapshot.
+    pub(crate) fn restart_db(&mut self, flags: &str) {
+        let snapshot = self.net.snapshot("db");
+        self.replace_db("db", &format!("{JOIN_FLAGS} {flags} -snapshot={snapshot}"));
+    }
+
+    pub(crate) fn disconnect_db(&self) {
+        self.net.cut(&[self.db_host()]);
+    }
+
+    /// Simulates CPU starvation, in which db runs for about a twentieth of the time.
+    pub(crate) fn starve_db(&self) {
+        for _ in 0..12 {
+            suspend(&[self.db()], Duration::from_millis(900));
+            sleep(Duration::from_millis(50));
+        }
+    }
+
+    /// Waits until all other members have declared db failed.
+    pub(crate) fn wait_for_failure(&self) {
+        for node in &self.nodes[..DB] {
+            node.wait_log("EventMemberFailed: db");
+        }
+    }
+
+    /// Waits until all other members list db as alive.
+    pub(crate) fn wait_for_recovery(&self) {
+        until("db has recovered", PATIENCE, &self.all_nodes(), || {
+            self.nodes[..DB]
+                .iter()
+                .all(|node| node.alive().contains("db"))
+        });
+    }
+}
+
+pub(crate) fn suspend(nodes: &[&Node<'_>], duration: Duration) {
+    nodes
+        .iter()
+        .for_each(|node| node.agent.signal(Signal::STOP));
+    sleep(duration);
+    nodes
+        .iter()
+        .for_each(|node| node.agent.signal(Signal::CONT));
+}
+
+/// Changes a host's address from `old` to 10.0.0.9.
+pub(crate) fn renumber(host: &Host, old: &str) {
+    host.inside.ip(&format!("address del {old}/24 dev eth0"));
+    host.inside.ip("address add 10.0.0.9/24 dev eth0");
+}
+
+/// Appends an nftables rule for the `input` or `output` hook of a host. Loopback traffic is unaffected.
+fn add_firewall_rule(host: &Host, hook: &str, rule: &str) {
+    let interface = if hook == "input" {
+        "iifname"
+    } else {
+        "oifname"
+    };
+    let script = format!(
+        "add table inet fault; add chain inet fault {hook} {{ type filter hook {hook} priority 0; }}; \
+         add rule inet fault {hook} {interface} eth0 {rule}"
+    );
+    host.inside.run(&["nft", &script]);
+}
+
+/// Drops the packets that match an nftables expression at one hook, `input` or `output`.
+pub(crate) fn drop_at(host: &Host, hook: &str, filter: &str) {
+    add_firewall_rule(host, hook, &format!("{filter} drop"));
+}
+
+/// Drops matching packets in both directions.
+pub(crate) fn drop_packets(host: &Host, filter: &str) {
+    for hook in ["input", "output"] {
+        drop_at(host, hook, filter);
+    }
+}
+
+pub(crate) fn drop_randomly(host: &Host, percent: u32) {
+    drop_packets(host, &format!("numgen random mod 100 lt {percent}"));
+}
+
+/// Rejects all inbound traffic, so that the host appears to be up without an agent.
+pub(crate) fn reject_inbound(host: &Host) {
+    add_firewall_rule(host, "input", "ip protocol tcp reject with tcp reset");
+    add_firewall_rule(host, "input", "reject");
+}
+
+/// Runs `serfling why` on a host, and returns its standard output and standard error.
+pub(crate) fn why_text(host: &Host, args: &[&str]) -> String {
+    let command = [&[Serfling.program(), "why"], args].concat();
+    let output = host.inside.command(&command).output().unwrap();
+    String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+}
+
+/// The diagnosis of `subject` as JSON, or `null` if the command failed.
+pub(crate) fn why_json(host: &Host, subject: &str) -> Value {
+    serde_json::from_str(&why_text(host, &["-format=json", subject])).unwrap_or_default()
+}
+
+/// The identifiers of the latest finding and of its candidates.
+pub(crate) fn latest_causes(diagnosis: &Value) -> Vec<&str> {
+    let candidates = diagnosis["findings"][0]["candidates"].as_array();
+    std::iter::once(diagnosis)
+        .chain(candidates.into_iter().flatten())
+        .filter_map(|item| item["cause"].as_str())
+        .collect()
+}

@@ -1,0 +1,663 @@
+//! The accuracy of `serfling why` for about fifty faults.
+//!
+//! Each test injects a fault, and asks for a diagnosis after 5 and after 30 seconds: on the healthy member n1 and, if its agent
+//! is running, on the affected member db. The latest finding must be the true cause or list it as a candidate. A diagnosis that
+//! admits to having too little evidence is tolerated, and is marked `UNCLEAR` in the output. `healthy` is accepted for faults
+//! that may not have affected any probe yet.
+//!
+//! `cargo test --test network why_matrix -- --ignored --nocapture --test-threads=12` takes about five minutes.
+
+use std::process::Stdio;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+
+use crate::common::Killed;
+use crate::common::agent::Kind::{Reference, Serfling};
+use crate::faults::{
+    Cluster, DB, JOIN_FLAGS, KEY_FLAGS, drop_at, drop_packets, drop_randomly, latest_causes,
+    reject_inbound, renumber, suspend, why_json, why_text, with_cluster,
+};
+use crate::stage::{Host, Network, PATIENCE, together, until};
+
+/// The index of the healthy member that is asked.
+const N1: usize = 0;
+const CHECK_TIMES: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(30)];
+
+/// Diagnoses `subject` on each of the given members. Each entry pairs a member's index with the causes that count as correct.
+fn check(cluster: &Cluster<'_>, subject: &str, expectations: &[(usize, &[&str])]) {
+    let expectations: Vec<_> = expectations
+        .iter()
+        .map(|(index, causes)| (&cluster.hosts[*index], subject, *causes))
+        .collect();
+    check_hosts(&expectations);
+}
+
+/// Expects the same causes on n1 and on db.
+fn check_on_both(cluster: &Cluster<'_>, subject: &str, causes: &[&str]) {
+    check(cluster, subject, &[(N1, causes), (DB, causes)]);
+}
+
+/// Each entry holds the host to ask, the subject, and the causes that count as correct.
+fn check_hosts(expectations: &[(&Host, &str, &[&str])]) {
+    let thread = std::thread::current();
+    let test_name = thread.name().unwrap_or_default();
+    let start = Instant::now();
+    let mut wrong = Vec::new();
+    for time in CHECK_TIMES {
+        sleep(time.saturating_sub(start.elapsed()));
+        for (index, (host, subject, expected)) in expectations.iter().enumerate() {
+            let diagnosis = why_json(host, subject);
+            let causes = latest_causes(&diagnosis);
+            let grade = match causes[..] {
+                _ if causes.iter().any(|cause| expected.contains(cause)) => "correct",
+                ["inconclusive" | "unconfirmed", ..] => "UNCLEAR",
+                _ => "WRONG",
+            };
+            let (state, verdict) = (&diagnosis["state"], &diagnosis["verdict"]);
+            println!("{grade}: {test_name}, expectation {index} after {time:?}: {state} {verdict}");
+            if grade == "WRONG" {
+                wrong.push(format!("expected one of {expected:?}: {diagnosis:#}"));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+fn check_packet_loss(percent: u32) {
+    with_cluster(Serfling, "", |cluster| {
+        drop_randomly(cluster.db_host(), percent);
+        check_on_both(cluster, "db", &["packet-loss", "healthy"]);
+    });
+}
+
+/// Disconnects db five times, for `outage` each, and leaves it connected.
+fn check_flapping_link(outage: Duration) {
+    with_cluster(Serfling, "", |cluster| {
+        for _ in 0..5 {
+            cluster.disconnect_db();
+            sleep(outage);
+            cluster.net.heal();
+            cluster.wait_for_recovery();
+            sleep(Duration::from_secs(5));
+        }
+        check_on_both(cluster, "db", &["link-flapping"]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn no_fault() {
+    with_cluster(Serfling, "", |cluster| {
+        check(cluster, "db", &[(N1, &["healthy"])]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn cable_pulled() {
+    with_cluster(Serfling, "", |cluster| {
+        cluster.disconnect_db();
+        check(
+            cluster,
+            "db",
+            &[(N1, &["link-down"]), (DB, &["observer-network"])],
+        );
+        cluster.net.heal();
+        cluster.wait_for_recovery();
+        check_on_both(cluster, "db", &["link-down"]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn cable_pulled_five_times_briefly() {
+    check_flapping_link(Duration::from_secs(3));
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn cable_pulled_five_times_until_failure() {
+    check_flapping_link(Duration::from_secs(10));
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn power_cut() {
+    with_cluster(Serfling, "", |cluster| {
+        cluster.disconnect_db();
+        cluster.stop_db(Signal::KILL);
+        check(cluster, "db", &[(N1, &["host-down"])]);
+        cluster.net.heal();
+        cluster.db_host().boot();
+        cluster.restart_db("");
+        cluster.wait_for_recovery();
+        check_on_both(cluster, "db", &["host-rebooted"]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn reboot() {
+    with_cluster(Serfling, "", |cluster| {
+        cluster.stop_db(Signal::TERM);
+        sleep(Duration::from_secs(2));
+        cluster.disconnect_db();
+        check(cluster, "db", &[(N1, &["host-down", "agent-stopped"])]);
+        cluster.net.heal();
+        sleep(Duration::from_secs(5));
+        cluster.db_host().boot();
+        cluster.restart_db("");
+        cluster.wait_for_recovery();
+        check_on_both(cluster, "db", &["host-rebooted"]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn power_cut_of_serf_agent() {
+    with_cluster(Reference, "", |cluster| {
+        cluster.disconnect_db();
+        cluster.stop_db(Signal::KILL);
+        check(cluster, "db", &[(N1, &["host-down"])]);
+        cluster.net.heal();
+        cluster.nodes[DB] = cluster.hosts[DB].start(Reference, "db", JOIN_FLAGS);
+        cluster.wait_for_recovery();
+        check(cluster, "db", &[(N1, &["host-down"])]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn host_back_without_agent() {
+    with_cluster(Serfling, "", |cluster| {
+        cluster.disconnect_db();
+        cluster.stop_db(Signal::KILL);
+        cluster.wait_for_failure();
+        cluster.net.heal();
+        check(cluster, "db", &[(N1, &["agent-stopped"])]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn killed() {
+    with_cluster(Serfling, "", |cluster| {
+        cluster.stop_db(Signal::KILL);
+        check(cluster, "db", &[(N1, &["agent-stopped"])]);
+        cluster.restart_db("");
+        cluster.wait_for_recovery();
+        check_on_both(cluster, "db", &["agent-stopped"]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn killed_and_restarted_immediately() {
+    with_cluster(Serfling, "", |cluster| {
+        // A join intent reveals a restart only if the node has been a member for a few seconds.
+        sleep(Duration::from_secs(5));
+        cluster.stop_db(Signal::KILL);
+        cluster.restart_db("");
+        check_on_both(cluster, "db", &["agent-stopped"]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn suspended() {
+    with_cluster(Serfling, "", |cluster| {
+        cluster.db().agent.signal(Signal::STOP);
+        check(cluster, "db", &[(N1, &["agent-unresponsive"])]);
+        cluster.db().agent.signal(Signal::CONT);
+        cluster.wait_for_recovery();
+        check_on_both(cluster, "db", &["stalled"]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn four_of_five_suspended() {
+    with_cluster(Serfling, "", |cluster| {
+        let host = cluster.net.host("10.0.0.5");
+        let healthy = host.start(Serfling, "n5", JOIN_FLAGS);
+        let suspended = cluster.all_nodes();
+        together(PATIENCE, &[&suspended[..], &[&healthy]].concat());
+        suspend(&suspended, Duration::from_secs(15));
+        check_hosts(&[
+            (&host, "n5", &["peers-stalled"]),
+            (&host, "db", &["stalled"]),
+            (cluster.db_host(), "n5", &["peers-stalled"]),
+        ]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn other_member_suspended() {
+    with_cluster(Serfling, "", |cluster| {
+        suspend(&[&cluster.nodes[1]], Duration::from_secs(15));
+        check_on_both(cluster, "n2", &["stalled"]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn cpu_starvation() {
+    with_cluster(Serfling, "", |cluster| {
+        cluster.starve_db();
+        check_on_both(cluster, "db", &["stalled", "high-latency"]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn packet_loss_25_percent() {
+    check_packet_loss(25);
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn packet_loss_40_percent() {
+    check_packet_loss(40);
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn packet_loss_60_percent() {
+    check_packet_loss(60);
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn packet_loss_at_observer() {
+    with_cluster(Serfling, "", |cluster| {
+        drop_randomly(&cluster.hosts[2], 60);
+        check_on_both(cluster, "db", &["faulty-observer", "healthy"]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn large_packets_dropped() {
+    with_cluster(Serfling, "", |cluster| {
+        drop_packets(cluster.db_host(), "meta length gt 500");
+        cluster
+            .db()
+            .ask(&format!("tags -set x={}", "x".repeat(400)));
+        check_on_both(cluster, "db", &["large-packets-dropped", "healthy"]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn udp_dropped() {
+    with_cluster(Serfling, "", |cluster| {
+        drop_packets(cluster.db_host(), "meta l4proto udp");
+        check_on_both(cluster, "db", &["udp-blocked"]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn tcp_dropped() {
+    with_cluster(Serfling, "", |cluster| {
+        drop_packets(cluster.db_host(), "meta l4proto tcp");
+        check_on_both(cluster, "db", &["tcp-blocked", "healthy"]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn new_tcp_connections_dropped() {
+    with_cluster(Serfling, "", |cluster| {
+        drop_at(cluster.db_host(), "input", "meta l4proto tcp ct state new");
+        check_on_both(cluster, "db", &["tcp-blocked", "healthy"]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn stateful_firewall() {
+    with_cluster(Serfling, "", |cluster| {
+        drop_at(cluster.db_host(), "input", "ct state new");
+        check_on_both(
+            cluster,
+            "db",
+            &["tcp-blocked", "inbound-blocked", "healthy"],
+        );
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn inbound_traffic_dropped() {
+    with_cluster(Serfling, "", |cluster| {
+        drop_at(cluster.db_host(), "input", "");
+        check(
+            cluster,
+            "db",
+            &[(N1, &["inbound-blocked"]), (DB, &["isolated"])],
+        );
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn outbound_traffic_dropped() {
+    with_cluster(Serfling, "", |cluster| {
+        drop_at(cluster.db_host(), "output", "");
+        check(cluster, "db", &[(N1, &["link-down"]), (DB, &["isolated"])]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn inbound_traffic_rejected() {
+    with_cluster(Serfling, "", |cluster| {
+        reject_inbound(cluster.db_host());
+        check(
+            cluster,
+            "db",
+            &[
+                (N1, &["inbound-blocked", "connections-refused"]),
+                (DB, &["isolated"]),
+            ],
+        );
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn restarted_on_another_port() {
+    with_cluster(Serfling, "", |cluster| {
+        cluster.stop_db(Signal::KILL);
+        cluster.replace_db(
+            "db",
+            "-retry-join=10.0.0.1:7946 -retry-interval=1s -bind=0.0.0.0:7999",
+        );
+        check_on_both(cluster, "db", &["address-changed", "agent-stopped"]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn restarted_on_another_port_that_is_blocked() {
+    with_cluster(Serfling, "", |cluster| {
+        cluster.stop_db(Signal::KILL);
+        cluster.wait_for_failure();
+        drop_at(
+            cluster.db_host(),
+            "input",
+            "meta l4proto { tcp, udp } th dport 7999",
+        );
+        cluster.replace_db("db", "-retry-join=10.0.0.1:7946 -bind=0.0.0.0:7999");
+        check(cluster, "db", &[(N1, &["inbound-blocked"])]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn restarted_after_its_port_was_blocked() {
+    with_cluster(Serfling, "", |cluster| {
+        cluster.stop_db(Signal::KILL);
+        cluster.wait_for_failure();
+        drop_at(
+            cluster.db_host(),
+            "input",
+            "meta l4proto { tcp, udp } th dport 7946",
+        );
+        cluster.restart_db("");
+        check(cluster, "db", &[(N1, &["inbound-blocked"])]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn restarted_with_wrong_key() {
+    with_cluster(Serfling, KEY_FLAGS[0], |cluster| {
+        cluster.net.kill(&cluster.nodes[DB..]);
+        cluster.wait_for_failure();
+        cluster.restart_db(KEY_FLAGS[1]);
+        check(
+            cluster,
+            "db",
+            &[(N1, &["remote-key"]), (DB, &["local-key"])],
+        );
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn restarted_with_restrictive_allowed_cidrs() {
+    with_cluster(Serfling, "", |cluster| {
+        cluster.stop_db(Signal::KILL);
+        let flags = cluster
+            .net
+            .config(r#"{"gossip_allowed_cidrs": ["10.0.0.4/32"]}"#);
+        cluster.replace_db("db", &flags);
+        check(cluster, "db", &[(N1, &["agent-rejects-peers"])]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn address_changed() {
+    with_cluster(Serfling, "", |cluster| {
+        renumber(cluster.db_host(), "10.0.0.4");
+        check_on_both(cluster, "db", &["address-changed"]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn address_shared_with_other_host() {
+    with_cluster(Serfling, "", |cluster| {
+        let _duplicate = cluster.net.host("10.0.0.4");
+        check_on_both(
+            cluster,
+            "db",
+            &["address-conflict", "connections-refused", "healthy"],
+        );
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn address_shared_with_other_member() {
+    with_cluster(Serfling, "", |cluster| {
+        let host = cluster.net.host("10.0.0.4");
+        let _duplicate = host.start(Serfling, "other", JOIN_FLAGS);
+        check_on_both(
+            cluster,
+            "db",
+            &["address-conflict", "foreign-service", "isolated", "healthy"],
+        );
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn name_shared_with_other_agent() {
+    with_cluster(Serfling, "", |cluster| {
+        let host = cluster.net.host("10.0.0.5");
+        let duplicate = host.start(Serfling, "db", JOIN_FLAGS);
+        until("the duplicate exits", PATIENCE, &[], || {
+            !duplicate.is_running()
+        });
+        check_on_both(cluster, "db", &["name-conflict"]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn address_reused_by_other_cluster() {
+    with_cluster(Serfling, "", |cluster| {
+        cluster.stop_db(Signal::KILL);
+        cluster.replace_db("stranger", "");
+        check(cluster, "db", &[(N1, &["foreign-service"])]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn address_reused_by_other_cluster_after_failure() {
+    with_cluster(Serfling, "", |cluster| {
+        cluster.stop_db(Signal::KILL);
+        cluster.wait_for_failure();
+        cluster.replace_db("stranger", "");
+        check(cluster, "db", &[(N1, &["foreign-service"])]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn address_reused_by_new_member() {
+    with_cluster(Serfling, "", |cluster| {
+        cluster.stop_db(Signal::KILL);
+        cluster.replace_db("new", JOIN_FLAGS);
+        check(cluster, "db", &[(N1, &["address-reused"])]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn port_reused_by_web_server() {
+    with_cluster(Serfling, "", |cluster| {
+        cluster.stop_db(Signal::KILL);
+        let mut command =
+            cluster
+                .db_host()
+                .inside
+                .command(&["python3", "-m", "http.server", "7946"]);
+        let _server = Killed(
+            command
+                .stdout(Stdio::null())
+                .stderr(Stdio::null())
+                .spawn()
+                .unwrap(),
+        );
+        check(cluster, "db", &[(N1, &["address-reused", "agent-stopped"])]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn partition_in_halves() {
+    with_cluster(Serfling, "", |cluster| {
+        cluster.net.cut(&[&cluster.hosts[2], cluster.db_host()]);
+        check(
+            cluster,
+            "db",
+            &[
+                (N1, &["partition"]),
+                (DB, &["partition", "observer-network"]),
+            ],
+        );
+        cluster.net.heal();
+        cluster.wait_for_recovery();
+        check_on_both(cluster, "db", &["partition"]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn asked_on_disconnected_member() {
+    with_cluster(Serfling, "", |cluster| {
+        cluster.net.cut(&[&cluster.hosts[N1]]);
+        check(cluster, "n3", &[(N1, &["isolated"])]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn one_of_two_disconnected() {
+    let net = Network::new();
+    let [host_a, host_b] = net.hosts();
+    let a = host_a.start(Serfling, "a", "");
+    let b = host_b.start(Serfling, "b", JOIN_FLAGS);
+    together(PATIENCE, &[&a, &b]);
+    net.cut(&[&host_b]);
+    check_hosts(&[
+        (&host_a, "b", &["link-down"]),
+        (&host_b, "a", &["observer-network"]),
+    ]);
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn only_one_member_reaches_subject() {
+    with_cluster(Serfling, "", |cluster| {
+        for host in &cluster.hosts[..2] {
+            drop_packets(host, "ip saddr 10.0.0.4");
+            drop_packets(host, "ip daddr 10.0.0.4");
+        }
+        check_on_both(cluster, "db", &["broken-path"]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn hub_and_spoke() {
+    with_cluster(Serfling, "", |cluster| {
+        for host in &cluster.hosts[1..] {
+            drop_at(host, "input", "ip saddr 10.0.0.2-10.0.0.4");
+        }
+        check_on_both(cluster, "n2", &["broken-path"]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn left() {
+    with_cluster(Serfling, "", |cluster| {
+        cluster.stop_db(Signal::INT);
+        check(cluster, "db", &[(N1, &["left"])]);
+        cluster.restart_db("");
+        cluster.wait_for_recovery();
+        check_on_both(cluster, "db", &["left", "agent-stopped"]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn removed() {
+    with_cluster(Serfling, "", |cluster| {
+        cluster.stop_db(Signal::KILL);
+        cluster.wait_for_failure();
+        cluster.nodes[1].ask("force-leave db");
+        check(cluster, "db", &[(N1, &["removed"])]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn pruned() {
+    with_cluster(Serfling, "", |cluster| {
+        cluster.stop_db(Signal::KILL);
+        cluster.wait_for_failure();
+        cluster.nodes[1].ask("force-leave -prune db");
+        check(cluster, "db", &[(N1, &["removed"])]);
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn summary_groups_members_behind_partition() {
+    with_cluster(Serfling, "", |cluster| {
+        cluster.net.cut(&[&cluster.hosts[2], cluster.db_host()]);
+        for node in &cluster.nodes[..2] {
+            node.wait_log("EventMemberFailed: db");
+            node.wait_log("EventMemberFailed: n3");
+        }
+        let summary = why_text(&cluster.hosts[N1], &[]);
+        println!("{summary}");
+        assert_eq!(summary.matches(" failed at ").count(), 2, "{summary}");
+        assert_eq!(
+            summary.matches("The network was partitioned").count(),
+            1,
+            "{summary}"
+        );
+    });
+}
