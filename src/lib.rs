@@ -89,10 +89,6 @@ pub mod rpc;
 #[cfg(feature = "serf")]
 pub mod serf;
 #[cfg(feature = "serf")]
-#[cfg_attr(
-    not(feature = "cli"),
-    expect(dead_code, reason = "only the CLI evaluates the evidence")
-)]
 mod why;
 #[cfg(any(feature = "client", feature = "reactor"))]
 pub use util::secret;

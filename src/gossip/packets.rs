@@ -187,7 +187,7 @@ impl Gossip {
         // The sender may also have come back at another address, which it cannot confirm if it receives nothing.
         let known = member.map_or_else(|| members.named(name), |id| members.get(id));
         if known.is_some_and(|node| node.state != NodeState::Alive) {
-            cx.record(members, name, Observation::PingFrom(sender.addr));
+            cx.record(members, name, Observation::HeardFrom(sender.addr));
         }
         self.probes.handle_ping(cx);
         self.responder

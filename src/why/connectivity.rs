@@ -159,7 +159,12 @@ impl ProbeStats {
             || is_size_dependent && self.stalled_streams > 1;
         let is_mostly_unacked = self.unacked > 0 && self.unacked > self.fallback_acks();
         let is_connecting = self.unacked_connected > self.unacked / 2;
-        let may_flap = is_mostly_unacked && !is_connecting;
+        let is_link_suspect = is_mostly_unacked && !is_connecting;
+        let link_fault = if self.is_intermittent {
+            Cause::LinkFlapping
+        } else {
+            Cause::LinkDown
+        };
         // A link that is down passes nothing, whereas random loss lets some fallbacks and handshakes through.
         let is_all_or_nothing =
             self.unacked_connected == 0 && self.unacked / 3 >= self.fallback_acks();
@@ -173,10 +178,10 @@ impl ProbeStats {
             (Cause::TcpBlocked,          self.connect_failures > 0 && self.small_lost < SAMPLES_MIN),
             (Cause::HighLatency,         self.late > self.small_lost),
             (Cause::Suspended,           is_mostly_unacked && is_connecting),
-            (Cause::LinkFlapping,        may_flap && is_all_or_nothing),
+            (link_fault.clone(),         is_link_suspect && is_all_or_nothing),
             (Cause::PacketLoss,          self.small_lost > 0 && !is_systematic),
-            (Cause::LinkFlapping,        may_flap && !is_all_or_nothing),
-            (Cause::HostDown,            may_flap && evidence.is_unresponsive),
+            (link_fault,                 is_link_suspect && !is_all_or_nothing),
+            (Cause::HostDown,            is_link_suspect && evidence.is_unresponsive),
         ];
         let candidates: Vec<Cause> = causes
             .into_iter()

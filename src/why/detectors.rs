@@ -38,7 +38,7 @@ const DETECTORS: [Detector; 16] = [
     rejection,
     one_way,
     tcp_response,
-    // A second pass finds an earlier, different response, such as the refusals before another process took over the port.
+    // A second pass finds an earlier, different response, such as refused connections before another process took over the port.
     tcp_response,
     // Missing responses.
     faulty_observers,
@@ -176,11 +176,17 @@ fn address_in_use(evidence: &Evidence<'_>) -> Option<Finding> {
         .entries()
         .find(|(_, record)| record.observation == Observation::MisdirectedPing)?;
     let mut candidates = vec![Cause::DuplicateAddress];
-    if evidence.is_unresponsive {
+    // A subject that sent a report still has its address.
+    if evidence.self_report().is_none() {
         candidates.insert(0, Cause::AddressReused);
     }
+    let mut span = Span::of(record);
+    if evidence.is_unresponsive {
+        // Members stop pinging an address that belongs to another member, so the records end before the fault does.
+        span.last_age = 0;
+    }
     let symptom = Symptom::AddressInUse(report.reporter.clone());
-    Some(Finding::new(symptom, Span::of(record), candidates))
+    Some(Finding::new(symptom, span, candidates))
 }
 
 fn subject_stall(evidence: &Evidence<'_>) -> Option<Finding> {
@@ -263,7 +269,7 @@ fn one_way(evidence: &Evidence<'_>) -> Option<Finding> {
     }
     let last_ack = latest_age(evidence.reports, is_ack).filter(|_| evidence.is_unresponsive);
     let pings = evidence
-        .matching(|observation| matches!(observation, Observation::PingFrom(_)))
+        .matching(|observation| matches!(observation, Observation::HeardFrom(_)))
         .filter(|ping| {
             last_ack.is_none_or(|age| ping.last_age.saturating_add(ROUND_TRIP_MAX) < age)
         });
@@ -274,7 +280,7 @@ fn one_way(evidence: &Evidence<'_>) -> Option<Finding> {
         && span.first_age >= ROUND_TRIP_MAX
         && last_seen > span.last_age.saturating_add(ROUND_TRIP_MAX);
     let latest_ping = pings.min_by_key(|ping| ping.last_age)?;
-    let Observation::PingFrom(source) = latest_ping.observation else {
+    let Observation::HeardFrom(source) = latest_ping.observation else {
         return None;
     };
     let advertised = evidence.reports.iter().find_map(|report| report.addr);
@@ -325,7 +331,8 @@ fn faulty_observers(evidence: &Evidence<'_>) -> Option<Finding> {
         return None;
     }
     let span = Span::covering(evidence.matching(Observation::is_problem))?;
-    Some(peers_failing(names, span))
+    let is_group = names.len() > 1;
+    Some(peers_failing(names, is_group, span))
 }
 
 /// No member had trouble reaching the subject, but the subject had trouble reaching most members.
@@ -336,13 +343,14 @@ fn subject_loses_peers(evidence: &Evidence<'_>) -> Option<Finding> {
     let is_affected =
         report.peer_count > 1 && (isolated.is_some() || report.has_widespread_trouble());
     let span = isolated.map_or(Span::NOW, Span::of);
-    is_affected.then(|| peers_failing(vec![report.reporter.clone()], span))
+    let is_group = evidence.peer_reports().any(Report::has_widespread_trouble);
+    is_affected.then(|| peers_failing(vec![report.reporter.clone()], is_group, span))
 }
 
-fn peers_failing(observers: Vec<String>, span: Span) -> Finding {
-    let mut candidates = vec![Cause::ObserverNetwork(observers.clone())];
-    candidates.extend((observers.len() > 1).then_some(Cause::Partition));
-    candidates.push(Cause::PeersDown);
+/// `is_group` is set if several members share the problem, as they would on one side of a partition.
+fn peers_failing(observers: Vec<String>, is_group: bool, span: Span) -> Finding {
+    let mut candidates = Vec::from_iter(is_group.then_some(Cause::Partition));
+    candidates.extend([Cause::ObserverNetwork(observers.clone()), Cause::PeersDown]);
     Finding::new(Symptom::PeersFailing(observers), span, candidates)
 }
 

@@ -58,7 +58,7 @@ pub(crate) enum Symptom {
     KeyMismatch,
     /// The subject's agent responded with an error.
     Rejected,
-    /// The subject sends pings from `source`, but does not ack pings to `advertised`.
+    /// The subject is heard from at `source`, but acks no pings. Members list it at `advertised`.
     OneWay {
         source: SocketAddr,
         advertised: SocketAddr,

@@ -91,7 +91,7 @@ impl fmt::Display for Symptom {
             }
             Self::PeersFailing(observers) => write!(
                 f,
-                "no other member had trouble reaching the node, but {} had trouble reaching most members",
+                "no other responding member had trouble reaching the node, but {} had trouble reaching most members",
                 format_names(observers)
             ),
             Self::KeyMismatch => f.write_str("traffic was rejected because the encryption keys or gossip labels differ"),
@@ -101,7 +101,7 @@ impl fmt::Display for Symptom {
             }
             Self::OneWay { source, advertised } => write!(
                 f,
-                "the node is running and sends packets from {source}, but is listed at {advertised} and does not respond"
+                "the node is running at {source}, but cannot be reached and is still listed at {advertised}"
             ),
             Self::ConnectionRefused => f.write_str("the host was up but refused connections"),
             Self::ForeignListener => {
@@ -185,7 +185,11 @@ impl fmt::Display for Cause {
             Self::LinkFlapping => "the host's network link keeps going down and coming back",
             Self::Partition => "the network was partitioned",
             Self::ObserverNetwork(observers) => {
-                return write!(f, "the network failed at {}", format_names(observers));
+                return write!(
+                    f,
+                    "the network was down or unreliable at {}",
+                    format_names(observers)
+                );
             }
             Self::FirewallRejects => "a firewall is rejecting connections",
             Self::InboundBlocked => "a firewall blocks inbound traffic to the node's gossip port",

@@ -141,7 +141,7 @@ fn failure_without_evidence_is_unconfirmed() {
 fn suspected_member_needs_several_timeouts_but_only_one_refusal() {
     assert_findings([alive("n1", [once(1, unacked(Refused))])], REFUSED);
     let timeouts = |count| [alive("n1", [repeated(count, 4, 1, unacked(ConnectFailed))])];
-    assert_findings(timeouts(2), "Degraded?: LinkFlapping, PacketLoss, HostDown");
+    assert_findings(timeouts(2), "Degraded?: LinkDown, PacketLoss, HostDown");
     assert_findings(timeouts(3), UNREACHABLE);
 }
 
@@ -283,6 +283,16 @@ fn misdirected_pings_reveal_shared_address() {
         down("n2", [once(9, MisdirectedPing)]),
     ];
     assert_findings(reports, "AddressInUse: AddressReused, DuplicateAddress");
+    // The subject still sends pings, but the other member receives the acks.
+    let records = [
+        once(30, MisdirectedPing),
+        once(25, failed()),
+        repeated(5, 28, 1, HeardFrom(addr(4))),
+    ];
+    assert_findings(
+        [down("n2", records)],
+        "AddressInUse: AddressReused, DuplicateAddress",
+    );
     let reports = [alive("n2", [once(7, MisdirectedPing)]), alive(SUBJECT, [])];
     assert_findings(reports, "AddressInUse: DuplicateAddress");
 }
@@ -291,7 +301,7 @@ fn misdirected_pings_reveal_shared_address() {
 fn pings_from_failed_member_reveal_one_way_path() {
     let with_ping = |tcp, age, source| {
         let mut records = failure(tcp);
-        records.push(once(age, PingFrom(source)));
+        records.push(once(age, HeardFrom(source)));
         [down("n1", records)]
     };
     assert_findings(
@@ -305,7 +315,7 @@ fn pings_from_failed_member_reveal_one_way_path() {
     assert_findings(with_ping(NoResponse, 1, addr(4)), UNRESPONSIVE);
     // The member recovered after that ping, and was killed later.
     let mut records = failure(Refused);
-    records.extend([once(49, PingFrom(addr(4))), once(48, Refuted)]);
+    records.extend([once(49, HeardFrom(addr(4))), once(48, Refuted)]);
     assert_findings([down("n1", records)], REFUSED);
 }
 
@@ -323,7 +333,7 @@ fn fault_after_kill_gets_its_own_finding() {
     assert_findings(killed_then(PushPullFailed(Closed)), &expected);
     let other_port = (addr(4).ip(), 7999).into();
     let expected = format!("OneWay: InboundBlocked, WrongAdvertiseAddress; {REFUSED}");
-    assert_findings(killed_then(PingFrom(other_port)), &expected);
+    assert_findings(killed_then(HeardFrom(other_port)), &expected);
     let expected = format!("KeyMismatch: WrongKey; {REFUSED}");
     assert_findings(killed_then(Undecryptable), &expected);
 }
@@ -460,7 +470,7 @@ fn repeated_outages_suggest_flapping_link_before_packet_loss() {
     let records = [
         repeated(12, 155, 108, unacked(ConnectFailed)),
         repeated(4, 148, 115, DirectAck(80)),
-        repeated(4, 149, 116, PingFrom(addr(4))),
+        repeated(4, 149, 116, HeardFrom(addr(4))),
         once(104, failed()),
     ];
     let expected = format!("{UNREACHABLE}, LinkFlapping, PacketLoss");

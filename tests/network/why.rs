@@ -247,7 +247,9 @@ fn dropped_inbound_traffic_is_diagnosed() {
 #[ignore = "needs namespaces"]
 fn rejected_inbound_traffic_is_diagnosed() {
     diagnose("inbound-blocked", |cluster| {
-        reject_inbound(cluster.db_host())
+        reject_inbound(cluster.db_host());
+        // Until its pings arrive, the host appears to be up without an agent.
+        cluster.wait_for_failure();
     });
 }
 

@@ -68,7 +68,13 @@ fn check_hosts(expectations: &[(&Host, &str, &[&str])]) {
 fn check_packet_loss(percent: u32) {
     with_cluster(Serfling, "", |cluster| {
         drop_randomly(cluster.db_host(), percent);
-        check_on_both(cluster, "db", &["packet-loss", "healthy"]);
+        // The reports of the other members may be lost on their way to db.
+        let on_db = ["packet-loss", "healthy", "observer-network"];
+        check(
+            cluster,
+            "db",
+            &[(N1, &["packet-loss", "healthy"]), (DB, &on_db)],
+        );
     });
 }
 
@@ -397,6 +403,24 @@ fn restarted_on_another_port_that_is_blocked() {
     });
 }
 
+/// No ping leaves the host either, so the members hear from db only through its join.
+#[test]
+#[ignore = "manual: takes minutes, and needs namespaces"]
+fn restarted_on_another_port_that_is_blocked_in_both_directions() {
+    with_cluster(Serfling, "", |cluster| {
+        cluster.stop_db(Signal::KILL);
+        cluster.wait_for_failure();
+        drop_at(
+            cluster.db_host(),
+            "input",
+            "meta l4proto { tcp, udp } th dport 7999",
+        );
+        drop_at(cluster.db_host(), "output", "udp sport 7999");
+        cluster.replace_db("db", "-retry-join=10.0.0.1:7946 -bind=0.0.0.0:7999");
+        check(cluster, "db", &[(N1, &["inbound-blocked"])]);
+    });
+}
+
 #[test]
 #[ignore = "manual: takes minutes, and needs namespaces"]
 fn restarted_after_its_port_was_blocked() {
@@ -547,6 +571,8 @@ fn port_reused_by_web_server() {
 fn partition_in_halves() {
     with_cluster(Serfling, "", |cluster| {
         cluster.net.cut(&[&cluster.hosts[2], cluster.db_host()]);
+        // Until both members have been probed, a partition looks like a single disconnected host.
+        cluster.nodes[N1].wait_log("EventMemberFailed: ");
         check(
             cluster,
             "db",

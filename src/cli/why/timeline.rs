@@ -193,8 +193,8 @@ fn describe<'a>(
             let action = format!("attempted a push/pull sync: {}", describe_tcp(*tcp));
             return (Stage::Probe, reporter, action);
         }
-        Observation::PingFrom(source) => {
-            let action = format!("received pings from the node, sent from {source}");
+        Observation::HeardFrom(source) => {
+            let action = format!("heard from the node at {source}");
             return (Stage::Probe, reporter, action);
         }
         Observation::NameConflict(addrs) => {

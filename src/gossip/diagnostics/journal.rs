@@ -164,9 +164,9 @@ pub enum Observation {
     /// Nodes at both addresses claim the member's name.
     #[serde(rename = "N")]
     NameConflict(Box<(SocketAddr, SocketAddr)>),
-    /// The member is suspected or down, but pings this node from this address.
+    /// The member is suspected or down, but sent a ping from this address or announced it as its new one.
     #[serde(rename = "h")]
-    PingFrom(SocketAddr),
+    HeardFrom(SocketAddr),
     /// Pings for the member arrive at this node, which has taken over the address.
     #[serde(rename = "w")]
     MisdirectedPing,
@@ -218,7 +218,7 @@ impl Observation {
             | (Self::JoinIntent(max), Self::JoinIntent(newer)) => *max = (*max).max(*newer),
             (Self::Isolated(is_pinged), Self::Isolated(newer)) => *is_pinged |= newer,
             // Source addresses can be spoofed, so they must not create an entry each.
-            (Self::PingFrom(source), Self::PingFrom(newer)) => *source = *newer,
+            (Self::HeardFrom(source), Self::HeardFrom(newer)) => *source = *newer,
             (older, newer) => return !older.is_membership_change() && older == newer,
         }
         true
@@ -480,7 +480,7 @@ mod tests {
         for port in 0..1000 {
             now += 2 * COALESCE_WINDOW;
             let source = SocketAddr::from(([10, 0, 0, 3], port));
-            journal.add(now, &n3, true, Observation::PingFrom(source));
+            journal.add(now, &n3, true, Observation::HeardFrom(source));
         }
         assert_eq!(counts(&journal, "n3"), [1, 1, 1000]);
         journal.add(now, &n3, true, Observation::Recovered);

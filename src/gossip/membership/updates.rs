@@ -151,7 +151,9 @@ impl Gossip {
             self.greetings.handle_name_conflict();
         }
         if state == NodeState::Dead {
-            return;
+            // If the new address is unreachable, this is the only trace of the member's return.
+            let observation = Observation::HeardFrom(other);
+            return self.cx.record(&self.members, name, observation);
         }
         let both = Observation::NameConflict(Box::new((existing, other)));
         self.cx.record(&self.members, name, both);
