@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use jiff::ZonedDateTime;
 
 use self::diagnosis::{Diagnosis, format_summary};
-use self::port_check::PortChecker;
+use self::port_check::{PortState, check_ports};
 use super::arguments::Arguments;
 use super::output::{Format, Progress, print, some_names, to_json};
 use super::rpc::{ask, call_failed, connect, missing, options};
@@ -40,10 +40,10 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     let members = client
         .members()
         .map_err(call_failed("Error getting members"))?;
-    let checker = PortChecker::new(&members, options(arguments)?.address.is_local());
+    let is_agent_local = options(arguments)?.address.is_local();
     let is_down = match &names[..] {
-        [] => diagnose_cluster(&mut client, &members, &checker, format)?,
-        [name] => diagnose_member(&mut client, name, &members, &checker, format)?,
+        [] => diagnose_cluster(&mut client, &members, is_agent_local, format)?,
+        [name] => diagnose_member(&mut client, name, &members, is_agent_local, format)?,
         _ => return wrong("Specify one node name, or none to diagnose the whole cluster."),
     };
     if is_down {
@@ -57,7 +57,7 @@ fn diagnose_member(
     client: &mut Client,
     name: &str,
     members: &[Member],
-    checker: &PortChecker<'_>,
+    is_agent_local: bool,
     format: Format,
 ) -> Result<bool> {
     let mut reports: Vec<Report> = query_members(client, name, members)?
@@ -73,7 +73,11 @@ fn diagnose_member(
     }
     let now = ZonedDateTime::now();
     let mut diagnosis = Diagnosis::new(name, reports, members);
-    checker.check(std::slice::from_mut(&mut diagnosis));
+    add_port_checks(
+        std::slice::from_mut(&mut diagnosis),
+        members,
+        is_agent_local,
+    );
     match format {
         Format::Text => print(&diagnosis.to_text(&now)),
         Format::Json => print(&to_json(&diagnosis.to_json(&now))?),
@@ -85,7 +89,7 @@ fn diagnose_member(
 fn diagnose_cluster(
     client: &mut Client,
     members: &[Member],
-    checker: &PortChecker<'_>,
+    is_agent_local: bool,
     format: Format,
 ) -> Result<bool> {
     let mut down = missing(client)?;
@@ -96,7 +100,7 @@ fn diagnose_cluster(
     let responses = query_members(client, "", members)?;
     let now = ZonedDateTime::now();
     let mut diagnoses = diagnose_summaries(&responses, members, &down);
-    checker.check(&mut diagnoses);
+    add_port_checks(&mut diagnoses, members, is_agent_local);
     match format {
         Format::Text => print(&format_summary(&diagnoses, &down, &now)),
         Format::Json => {
@@ -154,6 +158,23 @@ fn diagnose_summaries(
     }
     unhealthy.append(&mut failed);
     unhealthy
+}
+
+/// Checks the gossip ports of the members that are down. Unless this command runs on the agent's host, it may have no route to
+/// the gossip network, so a missing response then means nothing.
+fn add_port_checks(diagnoses: &mut [Diagnosis], members: &[Member], is_agent_local: bool) {
+    let targets: Vec<_> = diagnoses
+        .iter_mut()
+        .filter_map(|diagnosis| Some((diagnosis.port_check_addr(members)?, diagnosis)))
+        .collect();
+    let states = check_ports(targets.iter().map(|(addr, _)| *addr));
+    for ((addr, diagnosis), state) in targets.into_iter().zip(states) {
+        if let Some(state) =
+            state.filter(|state| is_agent_local || *state != PortState::Unreachable)
+        {
+            diagnosis.add_port_check(addr, state);
+        }
+    }
 }
 
 /// Drops reports from non-members and names that are not members, because any node can make them up.

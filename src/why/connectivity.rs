@@ -3,11 +3,11 @@
 //! No member can observe such a fault directly, and several faults produce similar probe results. The finding therefore states
 //! the [`ProbeStats`] and lists every cause that is consistent with them. The list narrows as more probes complete.
 
+use super::cause::Cause;
 use super::evidence::{
-    Evidence, INCIDENT_WINDOW, SETTLE_TIME, Span, is_ack, is_failed_attempt, is_unacked_probe,
-    latest_age, reporter_names,
+    Evidence, INCIDENT_WINDOW, SETTLE_TIME, Span, is_ack, is_unacked_probe, latest_age,
+    reporter_names,
 };
-use super::finding::{Cause, Finding, Symptom};
 use super::report::Report;
 use crate::gossip::diagnostics::journal::{
     AckPath, DegradedProbe, LARGE_PACKET_BYTES, Observation, TcpOutcome,
@@ -122,7 +122,7 @@ impl ProbeStats {
     }
 
     /// Probes that only a fallback rescued.
-    const fn fallback_acks(&self) -> u32 {
+    pub(super) const fn fallback_acks(&self) -> u32 {
         self.relayed.saturating_add(self.tcp_only)
     }
 
@@ -135,7 +135,7 @@ impl ProbeStats {
     }
 
     /// The causes that are consistent with the statistics, most likely first.
-    fn candidates(&self, evidence: &Evidence<'_>, span: Span) -> Vec<Cause> {
+    pub(super) fn candidates(&self, evidence: &Evidence<'_>, span: Span) -> Vec<Cause> {
         let udp_acks = self.relayed.saturating_add(self.interleaved_acks);
         let is_tcp_only = dominates(self.tcp_only, udp_acks) && self.tcp_only >= self.unacked;
         let is_relayed_only = self.relayed >= self.tcp_only
@@ -192,31 +192,6 @@ impl ProbeStats {
         }
         candidates
     }
-}
-
-/// The detector for all failed attempts that no other finding explains.
-pub(super) fn degraded(evidence: &Evidence<'_>) -> Option<Finding> {
-    let span = Span::covering(evidence.matching(is_failed_attempt))?;
-    let stats = ProbeStats::new(evidence);
-    let probe_count = stats
-        .fallback_acks()
-        .saturating_add(stats.unacked)
-        .saturating_add(stats.late);
-    let stream_count = stats.connect_failures.saturating_add(stats.stalled_streams);
-    if probe_count == 0 && stream_count == 0 {
-        return None;
-    }
-    // A host also refuses a push/pull just after its agent has exited, before any probe has failed.
-    let may_have_exited = evidence.self_report().is_none()
-        && evidence
-            .latest(|observation| *observation == Observation::PushPullFailed(TcpOutcome::Refused))
-            .is_some_and(|record| record.first_age < SETTLE_TIME);
-    let mut candidates = stats.candidates(evidence, span);
-    candidates.extend(may_have_exited.then_some(Cause::AgentStopped));
-    Some(Finding {
-        is_tentative: probe_count < SAMPLES_MIN && (stream_count == 0 || may_have_exited),
-        ..Finding::new(Symptom::Degraded(stats), span, candidates)
-    })
 }
 
 /// Whether the subject acked a probe between two that it did not ack.

@@ -5,14 +5,15 @@
 //! response. A stall that the subject reports itself therefore explains its failed probes before they can suggest a network
 //! fault.
 
-use super::connectivity::{ProbeStats, SAMPLES_MIN, degraded};
+use super::cause::Cause;
+use super::connectivity::{ProbeStats, SAMPLES_MIN};
 use super::evidence::{
-    Evidence, INCIDENT_WINDOW, LONG_STALL, SETTLE_TIME, Span, is_ack, is_sign_of_life, latest_age,
-    reporter_names,
+    Evidence, INCIDENT_WINDOW, LONG_STALL, SETTLE_TIME, Span, is_ack, is_failed_attempt,
+    is_sign_of_life, latest_age, reporter_names,
 };
-use super::finding::{Cause, Finding, Symptom};
+use super::finding::{Finding, Symptom};
 use super::report::{Record, Report};
-use crate::gossip::diagnostics::journal::{Observation, TcpOutcome};
+use crate::gossip::diagnostics::journal::{AckPath, Observation, TcpOutcome};
 use crate::util::sort;
 
 /// Maximum number of findings for one incident.
@@ -58,7 +59,10 @@ pub(crate) fn diagnose(subject: &str, reports: &[Report]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for detect in DETECTORS {
         if let Some(finding) = detect(&evidence) {
-            evidence.explain_away(&finding);
+            let is_down = evidence.is_down;
+            evidence.explain_away(finding.span, |observation| {
+                !finding.is_tentative && can_explain(&finding.symptom, observation, is_down)
+            });
             findings.push(finding);
         }
     }
@@ -75,6 +79,29 @@ pub(crate) fn diagnose(subject: &str, reports: &[Report]) -> Vec<Finding> {
     });
     findings.truncate(FINDINGS_MAX);
     findings
+}
+
+/// Whether `observation` can be a side effect of whatever caused `symptom`.
+fn can_explain(symptom: &Symptom, observation: &Observation, is_down: bool) -> bool {
+    match (symptom, observation) {
+        // These are events in their own right.
+        (
+            _,
+            Observation::Left
+            | Observation::Removed
+            | Observation::RemovedLocally
+            | Observation::AddressChanged(_)
+            | Observation::NameConflict(_)
+            | Observation::Stalled(_),
+        ) => false,
+        // Neither keeps a member down.
+        (Symptom::AddressChanged(..) | Symptom::NameConflict(..), _) => !is_down,
+        // A stalled agent responds late or not at all, and does so on every path.
+        (Symptom::Stalled { .. }, Observation::DegradedProbe(probe)) => {
+            matches!(probe.ack, AckPath::None | AckPath::Late) && probe.tcp != TcpOutcome::Refused
+        }
+        _ => true,
+    }
 }
 
 fn isolation(evidence: &Evidence<'_>) -> Option<Finding> {
@@ -402,6 +429,31 @@ fn unreachable_causes(evidence: &Evidence<'_>, span: Span) -> Vec<Cause> {
     candidates.push(Cause::LinkDown);
     candidates.extend(are_cut_off.then(|| Cause::ObserverNetwork(reporter_names(reports))));
     candidates
+}
+
+/// All failed attempts that no other finding explains.
+fn degraded(evidence: &Evidence<'_>) -> Option<Finding> {
+    let span = Span::covering(evidence.matching(is_failed_attempt))?;
+    let stats = ProbeStats::new(evidence);
+    let probe_count = stats
+        .fallback_acks()
+        .saturating_add(stats.unacked)
+        .saturating_add(stats.late);
+    let stream_count = stats.connect_failures.saturating_add(stats.stalled_streams);
+    if probe_count == 0 && stream_count == 0 {
+        return None;
+    }
+    // A host also refuses a push/pull just after its agent has exited, before any probe has failed.
+    let may_have_exited = evidence.self_report().is_none()
+        && evidence
+            .latest(|observation| *observation == Observation::PushPullFailed(TcpOutcome::Refused))
+            .is_some_and(|record| record.first_age < SETTLE_TIME);
+    let mut candidates = stats.candidates(evidence, span);
+    candidates.extend(may_have_exited.then_some(Cause::AgentStopped));
+    Some(Finding {
+        is_tentative: probe_count < SAMPLES_MIN && (stream_count == 0 || may_have_exited),
+        ..Finding::new(Symptom::Degraded(stats), span, candidates)
+    })
 }
 
 fn no_peers(evidence: &Evidence<'_>) -> Option<Finding> {

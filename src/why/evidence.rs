@@ -4,7 +4,6 @@
 //! *explains away* the side effects that fall within its own time span. Records outside that span stay available, so a second
 //! fault in the same incident gets a finding of its own.
 
-use super::finding::{Finding, Symptom};
 use super::report::{Record, Report};
 use crate::gossip::diagnostics::journal::{AckPath, Observation, TcpOutcome};
 use crate::model::MemberStatus;
@@ -168,37 +167,14 @@ impl<'a> Evidence<'a> {
             .is_some_and(|report| report.agent.uptime >= span.first_age)
     }
 
-    /// Removes the records that are side effects of `finding`.
-    pub(super) fn explain_away(&mut self, finding: &Finding) {
-        let is_down = self.is_down;
-        self.unexplained.retain(|(_, record)| {
-            finding.is_tentative
-                || !finding.span.contains(record)
-                || !can_explain(&finding.symptom, &record.observation, is_down)
-        });
-    }
-}
-
-/// Whether `observation` can be a side effect of whatever caused `symptom`.
-fn can_explain(symptom: &Symptom, observation: &Observation, is_down: bool) -> bool {
-    match (symptom, observation) {
-        // These are events in their own right.
-        (
-            _,
-            Observation::Left
-            | Observation::Removed
-            | Observation::RemovedLocally
-            | Observation::AddressChanged(_)
-            | Observation::NameConflict(_)
-            | Observation::Stalled(_),
-        ) => false,
-        // Neither keeps a member down.
-        (Symptom::AddressChanged(..) | Symptom::NameConflict(..), _) => !is_down,
-        // A stalled agent responds late or not at all, and does so on every path.
-        (Symptom::Stalled { .. }, Observation::DegradedProbe(probe)) => {
-            matches!(probe.ack, AckPath::None | AckPath::Late) && probe.tcp != TcpOutcome::Refused
-        }
-        _ => true,
+    /// Marks the records within `span` as explained, if `is_side_effect` holds for them.
+    pub(super) fn explain_away(
+        &mut self,
+        span: Span,
+        is_side_effect: impl Fn(&Observation) -> bool,
+    ) {
+        self.unexplained
+            .retain(|(_, record)| !(span.contains(record) && is_side_effect(&record.observation)));
     }
 }
 

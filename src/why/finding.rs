@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use super::cause::Cause;
 use super::connectivity::ProbeStats;
 use super::evidence::Span;
 use super::report::LastRun;
@@ -75,38 +76,4 @@ pub(crate) enum Symptom {
     Degraded(ProbeStats),
     /// The subject was suspected or declared failed, by the given member if known, and no report shows why.
     Unconfirmed(Option<String>),
-}
-
-/// A possible explanation of a [`Symptom`], which members cannot observe directly.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Cause {
-    AgentStopped,
-    /// The agent is reachable again, but no reconnect attempt has found it yet.
-    #[cfg(feature = "cli")]
-    RejoinPending,
-    Suspended,
-    Overloaded,
-    HostDown,
-    /// The observer is healthy, and the members that it could not reach were all down or suspended.
-    PeersDown,
-    /// These members have the wrong encryption key or label, or the remote agent has if the list is empty.
-    WrongKey(Vec<String>),
-    WrongAdvertiseAddress,
-    AddressReused,
-    DuplicateAddress,
-    LinkDown,
-    LinkFlapping,
-    Partition,
-    /// The subject is healthy, and the network failed at these members, which observed the problem.
-    ObserverNetwork(Vec<String>),
-    FirewallRejects,
-    InboundBlocked,
-    UdpBlocked,
-    TcpBlocked,
-    /// Direct traffic between two members is lost, although both reach the rest of the cluster.
-    BrokenPath,
-    /// A path MTU black hole.
-    LargePacketsDropped,
-    PacketLoss,
-    HighLatency,
 }

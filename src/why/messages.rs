@@ -4,8 +4,9 @@
 
 use std::fmt;
 
+use super::cause::Cause;
 use super::connectivity::ProbeStats;
-use super::finding::{Cause, Finding, Symptom};
+use super::finding::{Finding, Symptom};
 use super::report::LastRun;
 
 /// Maximum number of names listed in a sentence.

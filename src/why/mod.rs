@@ -18,10 +18,11 @@
 //! | `evidence` | Selects the records of the latest incident, and tracks which ones are still unexplained. |
 //! | `detectors` | One function per symptom, in order of directness. |
 //! | `connectivity` | Probe statistics and candidates for a subject that responds only some of the time. |
-//! | `finding`, `messages` | The result, and its text. |
+//! | `finding`, `cause`, `messages` | The result, and its text. |
 //!
 //! This module performs no I/O. `serf::diagnostics` builds a node's reports, and `cli::why` collects and prints them.
 
+mod cause;
 mod connectivity;
 mod detectors;
 mod evidence;
@@ -33,12 +34,14 @@ pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
 
+#[cfg(any(test, feature = "cli"))]
+pub(crate) use self::cause::Cause;
 pub(crate) use self::detectors::diagnose;
 pub(crate) use self::evidence::{INCIDENT_WINDOW, LONG_STALL};
 #[cfg(feature = "cli")]
 pub(crate) use self::evidence::{SETTLE_TIME, Span, is_down, is_unresponsive, latest_age};
 #[cfg(any(test, feature = "cli"))]
-pub(crate) use self::finding::{Cause, Finding, Symptom};
+pub(crate) use self::finding::{Finding, Symptom};
 pub(crate) use self::report::{AgentState, Failures, Isolation, LastRun, Record, Report};
 use crate::gossip::codec::extension::{Extensions, RecordType};
 

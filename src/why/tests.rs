@@ -540,7 +540,7 @@ fn subject_that_reaches_everyone_suggests_stateful_firewall() {
     ];
     assert_findings(
         [alive("n1", records), alive(SUBJECT, [])],
-        "Degraded: InboundBlocked, PacketLoss",
+        "Degraded: InboundBlocked, BrokenPath, PacketLoss",
     );
 }
 

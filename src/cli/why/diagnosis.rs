@@ -26,11 +26,11 @@ const HEALTHY: &str = "No responding member has recorded a problem with the node
 /// The findings about one member, and the reports that they are based on.
 pub(super) struct Diagnosis {
     pub(super) subject: String,
-    pub(super) reports: Vec<Report>,
+    reports: Vec<Report>,
     /// The most recent finding comes first.
     pub(super) findings: Vec<Finding>,
     pub(super) is_down: bool,
-    pub(super) port_check: Option<(SocketAddr, PortState)>,
+    port_check: Option<(SocketAddr, PortState)>,
     /// The subject's status on the local agent.
     status: MemberStatus,
     /// The live members that sent no report.
@@ -86,6 +86,31 @@ impl Diagnosis {
             status: listed.map_or(MemberStatus::None, |member| member.status),
             missing_reporters: missing_reporters.into_iter().map(str::to_owned).collect(),
             reports,
+        }
+    }
+
+    /// The address for a port check, or `None` if the result could add nothing to the diagnosis.
+    pub(super) fn port_check_addr(&self, members: &[Member]) -> Option<SocketAddr> {
+        let latest = &self.findings.first()?.symptom;
+        let is_comparable =
+            PortState::implied_by(latest).is_some() || matches!(latest, Symptom::Unconfirmed(_));
+        let addr = match members.iter().find(|member| *member.name == *self.subject) {
+            Some(member) if member.status == MemberStatus::Failed => member.socket_addr(),
+            Some(_) => return None,
+            // The subject is known only from a snapshot.
+            None => self.reports.iter().find_map(|report| report.addr)?,
+        };
+        (self.is_down && is_comparable).then_some(addr)
+    }
+
+    /// Adds the result of a port check to the timeline, and to the findings if it differs from what the members last observed.
+    pub(super) fn add_port_check(&mut self, addr: SocketAddr, state: PortState) {
+        self.port_check = Some((addr, state));
+        self.findings
+            .retain(|finding| !matches!(finding.symptom, Symptom::Unconfirmed(_)));
+        let latest = self.findings.first();
+        if latest.and_then(|finding| PortState::implied_by(&finding.symptom)) != Some(state) {
+            self.findings.insert(0, state.to_finding());
         }
     }
 

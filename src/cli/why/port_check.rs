@@ -9,13 +9,11 @@ use std::net::{SocketAddr, TcpStream};
 use std::thread;
 use std::time::Duration;
 
-use super::diagnosis::Diagnosis;
-use crate::model::{Member, MemberStatus};
 use crate::why::{Cause, Finding, Span, Symptom};
 
 /// Long enough for one retransmitted SYN.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Maximum number of members that one command checks. The checks run concurrently, on a thread each.
+/// Maximum number of members that one command checks.
 const CHECKS_MAX: usize = 32;
 
 /// The result of a connection attempt.
@@ -36,7 +34,7 @@ impl PortState {
     }
 
     /// The state that the members observed, if the symptom shows it.
-    const fn implied_by(symptom: &Symptom) -> Option<Self> {
+    pub(super) const fn implied_by(symptom: &Symptom) -> Option<Self> {
         match symptom {
             Symptom::ConnectionRefused => Some(Self::Refused),
             Symptom::Unreachable => Some(Self::Unreachable),
@@ -49,7 +47,7 @@ impl PortState {
     }
 
     /// The finding for a member that is down although its port is in this state now.
-    fn to_finding(self) -> Finding {
+    pub(super) fn to_finding(self) -> Finding {
         let (symptom, candidates) = match self {
             Self::Open => (
                 Symptom::ForeignListener,
@@ -73,63 +71,14 @@ impl PortState {
     }
 }
 
-pub(super) struct PortChecker<'a> {
-    members: &'a [Member],
-    /// Whether this command runs on the agent's host. Another host may have no route to the gossip network.
-    is_on_agent_host: bool,
-}
-
-impl<'a> PortChecker<'a> {
-    pub(super) const fn new(members: &'a [Member], is_on_agent_host: bool) -> Self {
-        Self {
-            members,
-            is_on_agent_host,
-        }
-    }
-
-    /// Checks the members that are down, and adds a finding wherever the state of the port has changed.
-    pub(super) fn check(&self, diagnoses: &mut [Diagnosis]) {
-        let targets = diagnoses
-            .iter_mut()
-            .filter_map(|diagnosis| Some((self.target_addr(diagnosis)?, diagnosis)))
-            .take(CHECKS_MAX);
-        thread::scope(|scope| {
-            for (addr, diagnosis) in targets {
-                let check = move || match PortState::probe(addr) {
-                    PortState::Unreachable if !self.is_on_agent_host => {}
-                    state => add_result(diagnosis, addr, state),
-                };
-                // If no thread is available, the diagnosis stands without the check.
-                let _ = thread::Builder::new().spawn_scoped(scope, check);
-            }
-        });
-    }
-
-    /// The address to check, or `None` if the result could add nothing to the diagnosis.
-    fn target_addr(&self, diagnosis: &Diagnosis) -> Option<SocketAddr> {
-        let latest = &diagnosis.findings.first()?.symptom;
-        let is_comparable =
-            PortState::implied_by(latest).is_some() || matches!(latest, Symptom::Unconfirmed(_));
-        // The local member list takes precedence, so that a forged report cannot redirect the connection.
-        let listed = self.members.iter().find(|m| *m.name == *diagnosis.subject);
-        let addr = match listed {
-            Some(member) if member.status == MemberStatus::Failed => member.socket_addr(),
-            Some(_) => return None,
-            None => diagnosis.reports.iter().find_map(|report| report.addr)?,
-        };
-        (diagnosis.is_down && is_comparable).then_some(addr)
-    }
-}
-
-/// Adds the result to the timeline, and to the findings if it differs from what the members last observed.
-pub(super) fn add_result(diagnosis: &mut Diagnosis, addr: SocketAddr, state: PortState) {
-    diagnosis.port_check = Some((addr, state));
-    let findings = &mut diagnosis.findings;
-    findings.retain(|finding| !matches!(finding.symptom, Symptom::Unconfirmed(_)));
-    let observed = findings
-        .first()
-        .and_then(|finding| PortState::implied_by(&finding.symptom));
-    if observed != Some(state) {
-        findings.insert(0, state.to_finding());
-    }
+/// Checks the first [`CHECKS_MAX`] addresses concurrently. A result is `None` if no thread could be started for it.
+pub(super) fn check_ports(addrs: impl Iterator<Item = SocketAddr>) -> Vec<Option<PortState>> {
+    let threads: Vec<_> = addrs
+        .take(CHECKS_MAX)
+        .map(|addr| thread::Builder::new().spawn(move || PortState::probe(addr)))
+        .collect();
+    threads
+        .into_iter()
+        .map(|thread| thread.ok()?.join().ok())
+        .collect()
 }

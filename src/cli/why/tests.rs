@@ -2,7 +2,6 @@
 
 use std::net::Ipv4Addr;
 
-use super::port_check::{PortState, add_result};
 use super::*;
 use crate::gossip::diagnostics::journal::{AckPath, TcpOutcome};
 use crate::why::testing::*;
@@ -98,7 +97,7 @@ fn port_check_adds_finding_only_if_state_has_changed() {
         ),
     ] {
         let mut killed = diagnosis([down("n1", failure(40, TcpOutcome::Refused))]);
-        add_result(&mut killed, addr(4), state);
+        killed.add_port_check(addr(4), state);
         let symptoms: Vec<Symptom> = killed.findings.into_iter().map(|f| f.symptom).collect();
         assert_eq!(symptoms, expected);
     }
