@@ -252,7 +252,7 @@ paths:
         - {name: name, in: path, required: true, schema: {type: string, minLength: 1}}
         - {name: timeout, in: query, description: "How long to wait for responses, up to ten minutes", schema: {$ref: "#/components/schemas/Duration"}}
         - {name: node, in: query, description: Target only these nodes, schema: {type: array, items: {type: string}}}
-        - {name: tag, in: query, description: "Target only nodes whose tag matches, in the form `NAME=REGEX`", schema: {type: array, items: {type: string, pattern: "^[^=]+="}}}
+        - {name: tag, in: query, description: "Target only nodes whose tag matches, in the form `NAME=REGEX`", schema: {type: array, items: {type: string, pattern: "^[^=]+=."}}}
         - {name: outcomes, in: query, description: "Report an outcome for every targeted node, retransmit to nodes that do not reply, and return as soon as all outcomes are known. Returns 404 if no member matches", schema: {$ref: "#/components/schemas/Switch"}}
         - {name: ack, in: query, description: Ask nodes to acknowledge the query. The default is true, schema: {$ref: "#/components/schemas/Switch"}}
         - {name: relay-factor, in: query, description: The number of additional nodes that relay each response, schema: {type: integer, minimum: 0, maximum: 255}}

@@ -24,7 +24,7 @@ curl --silent --output /dev/null --retry 50 --retry-connrefused --retry-delay 1 
 accepted='["2xx", "3xx", 403, 404, 409, 413, 429, "5xx"]'
 # The API allows waits of up to ten minutes. Restrict durations to less than a second.
 sed -e '/^    Duration:/s/pattern: "[^"]*"/pattern: "^([1-9][0-9]{0,2}ms)?$"/' \
-  -e 's/pattern: "^\[^=\]+="/&, format: filter/' dist/openapi.yaml >target/openapi.yaml
+  -e 's/pattern: "^\[^=\]+=\.\?"/&, format: filter/' dist/openapi.yaml >target/openapi.yaml
 # String formats whose validity a schema cannot express.
 cat >target/openapi_formats.py <<'PYTHON'
 import schemathesis
