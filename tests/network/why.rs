@@ -28,14 +28,19 @@ const PROVISIONAL_CAUSES: [&str; 9] = [
 ];
 
 /// Pairs of an intermediate cause and the final cause. A suspended agent is unresponsive until it can report its own stall, and
-/// a replaced agent first stops and then looks like a foreign service.
-const INTERMEDIATE_CAUSES: [(&str, &str); 6] = [
+/// a replaced agent first stops and then looks like a foreign service. A move looks like a conflict until the new address is
+/// verified, and a member that receives nothing looks down until its first ping arrives.
+const INTERMEDIATE_CAUSES: [(&str, &str); 10] = [
     ("agent-unresponsive", "stalled"),
     ("agent-stopped", "key-mismatch"),
     ("agent-stopped", "address-reused"),
     ("foreign-service", "key-mismatch"),
     ("foreign-service", "address-reused"),
     ("no-peers", "key-mismatch"),
+    ("name-conflict", "address-changed"),
+    ("unreachable", "inbound-blocked"),
+    ("agent-stopped", "inbound-blocked"),
+    ("unreachable", "address-mismatch"),
 ];
 
 /// Longer than the one minute for which spurious evidence from a busy machine still counts.
