@@ -134,6 +134,9 @@ paths:
                     Keys: {type: object, additionalProperties: {type: integer}}
                     PrimaryKeys: {type: object, additionalProperties: {type: integer}}
                     NumNodes: {type: integer}
+        "502":
+          description: A node failed to respond, or has no keys
+          content: {application/json: {schema: {$ref: "#/components/schemas/Error"}}}
         default: {$ref: "#/components/responses/Error"}
   /v1/agent/join/{address}:
     put: &join

@@ -149,8 +149,25 @@ pub(super) fn response_to(outcome: &Outcome) -> Response {
         Outcome::LeftUnconfirmed { events } => {
             Response::json(&json!({"UnconfirmedEvents": events}))
         }
-        Outcome::Done(Err(error)) => failed(error),
-        Outcome::Keys { report, .. } => {
+        // The counts would be incomplete. One node's message is enough to explain the failure.
+        Outcome::Keys {
+            report,
+            error:
+                Some(error @ (ClusterError::KeyFailures { .. } | ClusterError::KeyUnanswered { .. })),
+        } => {
+            let detail = report
+                .messages
+                .first()
+                .map(|(node, message)| format!("; {node}: {message}"));
+            Response::error(
+                "502 Bad Gateway",
+                &format!("{error}{}", detail.unwrap_or_default()),
+            )
+        }
+        Outcome::Keys {
+            report,
+            error: None,
+        } => {
             // Report how many nodes have each key and use it as their primary key. Only a prefix of each key is exposed, which
             // is enough to tell the keys apart.
             let beginnings = |keys: &[(String, u64)]| -> BTreeMap<String, u64> {
@@ -163,6 +180,10 @@ pub(super) fn response_to(outcome: &Outcome) -> Response {
                 "NumNodes": report.nodes,
             }]))
         }
+        Outcome::Done(Err(error))
+        | Outcome::Keys {
+            error: Some(error), ..
+        } => failed(error),
         Outcome::Joined {
             count: 0,
             failures: Some(failures),

@@ -167,8 +167,14 @@ fn keyring_shows_only_key_prefixes() {
         shown,
         json!([{"Keys": keys, "PrimaryKeys": keys, "NumNodes": 1}])
     );
-    let plain = Scene::new().request("GET /v1/operator/keyring", "", "");
-    assert_eq!(plain.json()[0]["Keys"], json!({}), "encryption is disabled");
+}
+
+#[test]
+fn keyring_reports_nodes_that_fail_to_list_their_keys() {
+    let response = Scene::new().request("GET /v1/operator/keyring", "", "");
+    assert_eq!(response.status, 502);
+    let error = "1/1 nodes reported failure; n1: Keyring is empty (encryption not enabled)";
+    assert_eq!(response.json(), json!({ "Error": error }));
 }
 
 #[test]
