@@ -89,14 +89,8 @@ impl MemberTable {
         if before == Some(&member) {
             return;
         }
-        let was = before.map(|before| before.status);
-        let kind = match member.status {
-            status if was == Some(status) => MemberEventKind::Update,
-            MemberStatus::Failed => MemberEventKind::Failed,
-            MemberStatus::Left => MemberEventKind::Leave,
-            MemberStatus::Alive if was != Some(MemberStatus::Leaving) => MemberEventKind::Join,
-            _ => MemberEventKind::Update,
-        };
+        let kind =
+            MemberEventKind::of_transition(before.map(|before| before.status), member.status);
         if member.name == self.local.name {
             self.local = member.clone();
         } else {
@@ -203,9 +197,34 @@ impl MemberTable {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::LastLook;
 
     fn member(status: MemberStatus) -> Member {
         Member::alive("sensor", [10, 0, 0, 2].into(), 4000).with_status(status)
+    }
+
+    #[test]
+    fn put_and_list_comparison_classify_every_transition_alike() {
+        use MemberStatus::{Alive, Failed, Leaving, Left};
+        for before in [None, Some(Alive), Some(Leaving), Some(Left), Some(Failed)] {
+            for after in [Alive, Leaving, Left, Failed] {
+                let mut table =
+                    MemberTable::new(Member::alive("gateway", [10, 0, 0, 1].into(), 4000));
+                let mut lists = LastLook::default();
+                let mut apply = |status| {
+                    table.put(member(status));
+                    let emitted = table.poll_output().map(|output| match output {
+                        Output::Event(Event::Member(event)) => event.kind,
+                        output => panic!("{output:?}"),
+                    });
+                    let compared = lists.compare(vec![member(status)]).pop();
+                    (emitted, compared.map(|(kind, _)| kind))
+                };
+                before.map(&mut apply);
+                let (emitted, compared) = apply(after);
+                assert_eq!(emitted, compared, "{before:?} to {after:?}");
+            }
+        }
     }
 
     #[test]

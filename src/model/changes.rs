@@ -32,7 +32,10 @@ impl LastLook {
             let known = before.remove(&member.name);
             if known.as_ref() != Some(&member) {
                 let status = known.map(|known| known.status);
-                changes.push((kind_of(status, member.status), member.clone()));
+                changes.push((
+                    MemberEventKind::of_transition(status, member.status),
+                    member.clone(),
+                ));
             }
             self.0.insert(member.name.clone(), member);
         }
@@ -42,15 +45,18 @@ impl LastLook {
     }
 }
 
-/// Classifies a change from the status `before` (`None` for a new member) to the status `now`.
-fn kind_of(before: Option<MemberStatus>, now: MemberStatus) -> MemberEventKind {
-    match now {
-        _ if before == Some(now) => MemberEventKind::Update,
-        MemberStatus::Failed => MemberEventKind::Failed,
-        MemberStatus::Left => MemberEventKind::Leave,
-        // A leaving member is still part of the cluster.
-        MemberStatus::Leaving if before.is_some() => MemberEventKind::Update,
-        MemberStatus::None | MemberStatus::Alive | MemberStatus::Leaving => MemberEventKind::Join,
+impl MemberEventKind {
+    /// Classifies a member's change from the status `before` (`None` for a new member) to the status `after`.
+    pub(crate) fn of_transition(before: Option<MemberStatus>, after: MemberStatus) -> Self {
+        // A leaving member is still part of the cluster, so it does not join again if it aborts the leave.
+        let was_present = matches!(before, Some(MemberStatus::Alive | MemberStatus::Leaving));
+        match after {
+            _ if before == Some(after) => Self::Update,
+            MemberStatus::Failed => Self::Failed,
+            MemberStatus::Left => Self::Leave,
+            _ if was_present => Self::Update,
+            MemberStatus::None | MemberStatus::Alive | MemberStatus::Leaving => Self::Join,
+        }
     }
 }
 
@@ -78,6 +84,7 @@ mod tests {
             (Some(&failed), Some(Failed)),
             (Some(&alive), Some(Join)),
             (Some(&leaving), Some(Update)),
+            (Some(&alive), Some(Update)),
             (Some(&left), Some(Leave)),
             (None, Some(Reap)),
             (None, None),
