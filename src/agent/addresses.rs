@@ -18,7 +18,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use if_addrs::{IfAddr, Interface};
 use log::warn;
 
-use super::StartError;
+use super::error::{InterfaceError, StartError};
 use crate::model::Cidr;
 use crate::reactor::bind::local_addresses;
 
@@ -43,22 +43,19 @@ const PLACES_MAX: usize = 8;
 pub(super) fn interface_address(name: &str, bind: IpAddr) -> Result<IpAddr, StartError> {
     let addresses = addresses_of(name)?;
     let mut ips = addresses.iter();
-    let (found, reason) = if bind.is_unspecified() {
+    let (found, error) = if bind.is_unspecified() {
         let usable = ips.find(|interface| !interface.is_link_local());
         let usable = usable.or_else(|| addresses.iter().find(|it| is_ipv4_link_local(it)));
-        (usable, "no usable address".to_owned())
+        (usable, InterfaceError::NoUsableAddress)
     } else {
         let same = ips.find(|interface| interface.ip() == bind);
-        (same, format!("does not have the address {bind}"))
+        (same, InterfaceError::AddressNotAssigned(bind))
     };
     let ip = found.map(Interface::ip);
-    ip.ok_or_else(|| refused_interface(name, &reason))
-}
-
-/// The error for an interface that can't be used.
-pub(super) fn refused_interface(name: &str, reason: &str) -> StartError {
-    let cause = io::Error::from(io::ErrorKind::AddrNotAvailable);
-    StartError::new(format!("interface {name}: {reason}"), &cause)
+    ip.ok_or_else(|| StartError::Interface {
+        name: name.to_owned(),
+        error,
+    })
 }
 
 /// The addresses of an interface. Fails if there are none.
@@ -66,12 +63,14 @@ pub(super) fn addresses_of(name: &str) -> Result<Vec<Interface>, StartError> {
     let all = if_addrs::get_if_addrs()?.into_iter();
     let (found, others): (Vec<_>, Vec<_>) = all.partition(|interface| interface.name == name);
     if found.is_empty() {
-        let names: BTreeSet<&str> = others.iter().map(|other| &*other.name).collect();
-        let names = Vec::from_iter(names).join(", ");
-        return Err(refused_interface(
-            name,
-            &format!("no such interface, or it has no address; available interfaces: {names}"),
-        ));
+        let names: BTreeSet<String> = others.into_iter().map(|other| other.name).collect();
+        let error = InterfaceError::NotFound {
+            available: Vec::from_iter(names),
+        };
+        return Err(StartError::Interface {
+            name: name.to_owned(),
+            error,
+        });
     }
     Ok(found)
 }
@@ -79,24 +78,15 @@ pub(super) fn addresses_of(name: &str) -> Result<Vec<Interface>, StartError> {
 /// Chooses the address to advertise at startup. If the network is not up yet, the node advertises the loopback address until
 /// another address appears.
 pub(super) fn choose() -> Result<IpAddr, StartError> {
-    let machine = HostAddresses::look().map_err(|error| {
-        let text = format!(
-            "cannot list the addresses of this host: {error}; set -advertise=ADDRESS to an address that other nodes can reach"
-        );
-        StartError::new(text, &error)
-    })?;
+    let machine = HostAddresses::look().map_err(StartError::ListAddresses)?;
     if machine.is_offline() {
         warn!(
             "agent: This host has no network address yet; the agent will advertise one as soon as it is available"
         );
         return Ok(Ipv4Addr::LOCALHOST.into());
     }
-    machine.best().ok_or_else(|| {
-        let text = format!(
-            "no private IP address found to advertise (this host has {}); set -advertise=ADDRESS or -bind=ADDRESS to an address that other nodes can reach",
-            local_addresses()
-        );
-        StartError::new(text, &io::Error::from(io::ErrorKind::AddrNotAvailable))
+    machine.best().ok_or_else(|| StartError::NoPrivateAddress {
+        addresses: local_addresses(),
     })
 }
 

@@ -89,7 +89,7 @@ impl Report {
             let serf = serf_config::serf_config(config, keyring.flatten(), tags, local);
             if let Some(serf) = self.take(serf) {
                 let made = Serf::new(Instant::now(), serf, system_random());
-                self.take(made.map_err(daemon::start_error));
+                self.take(made);
             }
         }
         let listeners = self.try_addresses(config, is_meant);
@@ -117,7 +117,7 @@ impl Report {
         {
             Some((path, Err(error))) if !is_refusal(&error) => {
                 let error = ServerError::Snapshot(at(path, &error));
-                self.problems.push(daemon::start_error(error));
+                self.problems.push(error.into());
             }
             // The agent can start without its snapshot.
             Some((path, Err(_))) => self.try_replacing("snapshot_path: the snapshot", Some(path)),
@@ -127,7 +127,10 @@ impl Report {
             && config.rpc_addr.is_some()
         {
             let tried = try_replacing(path);
-            self.take(tried.map_err(|error| daemon::address_file_error(path, &error)));
+            self.take(tried.map_err(|source| StartError::RpcAddressFile {
+                path: path.clone(),
+                source,
+            }));
         }
     }
 
@@ -135,13 +138,11 @@ impl Report {
     fn try_handlers(&mut self, config: &Config) {
         for handler in &config.event_handlers {
             if let Some(command) = command_name(&handler.script)
-                && let Err(error) = find_command(command)
+                && let Err(source) = find_command(command)
             {
-                let text = format!(
-                    "event_handlers: cannot run {command}: {}",
-                    bind::words(&error)
-                );
-                self.problems.push(StartError::new(text, &error));
+                let command = command.to_owned();
+                self.problems
+                    .push(StartError::HandlerNotExecutable { command, source });
             }
         }
     }
@@ -168,7 +169,10 @@ impl Report {
                     .extend(exposure(service, &local, has_auth_key));
                 Ok((listener, packets))
             });
-            held.extend(self.take(tried.map_err(|error| StartError::cannot_listen(flag, &error))));
+            held.extend(self.take(tried.map_err(|source| StartError::Listen {
+                flag,
+                source: source.into(),
+            })));
         }
         for (protocol, address) in &config.collectors {
             if let Err(error) = address.resolve() {
@@ -184,11 +188,9 @@ impl Report {
     /// Checks that a join address is reachable, in the cases where the agent would otherwise exit. Only a real join could
     /// detect an encryption key mismatch.
     fn try_joining(&mut self, config: &Config) {
-        if let Some((words, error)) = unreachable(&config.start_join, config) {
-            let text = format!(
-                "start_join: no address is reachable ({words}), so the agent would exit; use retry_join to keep trying"
-            );
-            self.problems.push(StartError::new(text, &error));
+        if let Some((failures, source)) = unreachable(&config.start_join, config) {
+            self.problems
+                .push(StartError::JoinUnreachable { failures, source });
         }
         if let Some(attempts) = config.retry_max_attempts
             && let Some((words, _)) = unreachable(&config.retry_join, config)
@@ -208,7 +210,7 @@ impl Report {
         };
         let is_in_use = |error: &mut StartError| {
             let in_use = [io::ErrorKind::AddrInUse, io::ErrorKind::AlreadyExists];
-            error.cause.is_some_and(|cause| in_use.contains(&cause))
+            error.io_kind().is_some_and(|cause| in_use.contains(&cause))
         };
         let options = Options {
             connect_timeout: ANSWER_TIMEOUT,

@@ -21,7 +21,6 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-use std::fmt::Display;
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -29,7 +28,7 @@ use std::time::Duration;
 use jiff::fmt::friendly::{Designator, Spacing, SpanParser, SpanPrinter};
 use zeroize::Zeroizing;
 
-pub use self::error::ValueError;
+pub use self::error::{FileError, OptionError, ValueError};
 pub use self::files::Pipes;
 pub(crate) use self::files::similar;
 pub(super) use self::files::text_of;
@@ -98,15 +97,17 @@ impl Report {
     }
 
     /// Records an error in the value of an option.
-    fn refuse(&mut self, key: &str, message: impl Display) {
+    fn refuse(&mut self, option: &str, error: impl Into<OptionError>) {
+        let (option, error) = (option.to_owned(), error.into());
         self.problems
-            .push(StartError::wrong(format!("{key}: {message}")));
+            .push(StartError::InvalidOption { option, error });
     }
 
     /// Adds an error that does not prevent startup.
-    fn tolerate(&mut self, option: &str, message: impl Display) {
+    fn tolerate(&mut self, option: &str, error: impl Into<OptionError>) {
+        let (option, error) = (option.to_owned(), error.into());
         self.tolerated
-            .push(StartError::wrong(format!("{option}: {message}")));
+            .push(StartError::InvalidOption { option, error });
     }
 
     fn warn(&mut self, text: impl Into<String>) {
@@ -127,7 +128,10 @@ impl Config {
         let (config, report) = Self::examine(command_line, files, pipes);
         let count = report.problems.len();
         match report.problems.into_iter().next() {
-            Some(problem) if count > 1 => Err(problem.and(count - 1)),
+            Some(problem) if count > 1 => Err(StartError::Multiple {
+                first: Box::new(problem),
+                more: count - 1,
+            }),
             Some(problem) => Err(problem),
             None => {
                 let tolerated = report.tolerated.iter().map(ToString::to_string);
@@ -188,20 +192,18 @@ impl Config {
     /// Rejects timing options that cannot work. The profile's timing replaces them, so that later checks report nothing twice.
     fn check_timing(&mut self, report: &mut Report) {
         let timing = self.timing();
-        if let Err(error) = timing.check() {
-            report.refuse(error.field.trim_start_matches("timing."), error.reason);
+        if let Err(mut error) = timing.check() {
+            error.field = error.field.trim_start_matches("timing.");
+            report.problems.push(error.into());
             let valid = self.profile.timing();
             (self.probe_interval, self.probe_timeout) = (valid.probe_interval, valid.probe_timeout);
             self.gossip_interval = valid.gossip_interval;
             self.push_pull_interval = valid.push_pull_interval;
         } else if timing.gossip_interval > timing.suspicion_min(1) {
-            let [interval, timeout] =
-                [timing.gossip_interval, timing.suspicion_min(1)].map(format_duration);
+            let (interval, timeout) = (timing.gossip_interval, timing.suspicion_min(1));
             report.refuse(
                 "gossip_interval",
-                format!(
-                    "{interval} is longer than the suspicion timeout of {timeout} (suspicion_mult times probe_interval), so a suspect member could not refute in time"
-                ),
+                OptionError::GossipSlowerThanSuspicion { interval, timeout },
             );
         }
     }
@@ -209,8 +211,7 @@ impl Config {
     fn check_memory(&self, report: &mut Report) {
         let (budget, min) = (self.memory_budget().bytes(), MemoryBudget::MIN.bytes());
         if let Some(bytes) = self.memory_budget_bytes.filter(|bytes| *bytes < min) {
-            let reason = format!("{bytes} is below the minimum of {min} bytes");
-            report.refuse("memory_budget_bytes", reason);
+            report.refuse("memory_budget_bytes", OptionError::BudgetTooSmall(bytes));
         } else if let Some(limit) = memory::cgroup_limit().filter(|limit| *limit < budget as u64) {
             report.warn(format!(
                 "memory_budget_bytes of {budget} exceeds the cgroup's limit of {limit}: the agent may be killed under load"
@@ -293,40 +294,33 @@ impl Config {
             ("dns_addr", cfg!(feature = "dns")),
         ] {
             if !is_built && self.settings.text(key).is_some() {
-                report.refuse(key, "not supported by this build");
+                report.refuse(key, OptionError::FeatureDisabled);
             }
         }
         if self.tags_file.is_some() && !self.tags.is_empty() {
-            report.refuse("tags_file", "cannot be combined with tags or role");
+            report.refuse("tags_file", OptionError::ConflictsWithTags);
         }
         self.settings.check_owned(report);
         #[cfg(feature = "dns")]
         if let Err(error) = self.dns() {
-            report.refuse("dns_domain", error.reason);
+            report.problems.push(error.into());
         }
         if self.http_allowed_names.iter().any(String::is_empty) {
-            report.refuse("http_allowed_names", "names must not be empty");
+            report.refuse("http_allowed_names", OptionError::EmptyName);
         }
         if self.mdns_interface.is_some() && self.discover.is_none() {
-            report.refuse("mdns.interface", "requires the discover option");
+            report.refuse("mdns.interface", OptionError::RequiresDiscover);
         }
         if self.discover.is_some() && self.mdns_disable_ipv4 && self.mdns_disable_ipv6 {
-            report.refuse(
-                "mdns",
-                "discover requires IPv4 or IPv6, but both are disabled",
-            );
+            report.refuse("mdns", OptionError::NoIpVersion);
         }
         if self.advertise.as_ref().is_some_and(|to| to.host.is_empty()) {
-            report.refuse(
-                "advertise",
-                "the host is missing; specify an address that other nodes can reach",
-            );
+            report.refuse("advertise", OptionError::MissingHost);
         }
         if self.validate_node_names && !is_valid_node_name(&self.node_name) {
-            let allowed = format!("1 to {NODE_NAME_BYTES_MAX} letters, digits, dashes and dots");
             report.refuse(
                 "node_name",
-                format!("{:?} must consist of {allowed}", self.node_name),
+                OptionError::InvalidNodeName(self.node_name.clone()),
             );
         }
         if self.advertise.as_ref().is_some_and(AddrParts::is_wildcard) {
@@ -349,7 +343,7 @@ impl Config {
         ] {
             for address in addresses {
                 if let Err(error) = JoinAddress::parse(address, DEFAULT_GOSSIP_PORT) {
-                    report.tolerate(option, error.reason());
+                    report.tolerate(option, error.reason().clone());
                 }
             }
         }

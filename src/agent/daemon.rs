@@ -7,13 +7,12 @@
 use std::fmt;
 use std::hash::RandomState;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
 use log::{info, warn};
-use rustix::io::Errno;
 use signal_hook::consts::{
     SIGALRM, SIGCHLD, SIGHUP, SIGINT, SIGIO, SIGPIPE, SIGPROF, SIGTERM, SIGUSR1, SIGUSR2,
     SIGVTALRM, SIGXCPU, SIGXFSZ,
@@ -31,7 +30,7 @@ use super::program::{Command, Exit, Program};
 use super::serf_config;
 use super::systemd::notify_service_manager;
 use crate::node::files::{Access, replace};
-use crate::node::{NodeEvent, RunError, Server, ServerError};
+use crate::node::{NodeEvent, RunError, Server};
 use crate::reactor::helpers::Helpers;
 use crate::reactor::{descriptor_limit, raise_descriptor_limit};
 use crate::rpc::{self, Overflow, Service};
@@ -54,7 +53,7 @@ const REAL_TIME: std::ops::RangeInclusive<i32> = 35..=64;
 
 /// Minimum file descriptor limit. With fewer descriptors, the agent could not open its sockets and files and still serve
 /// clients.
-const DESCRIPTORS_MIN: u64 = 32;
+pub(super) const DESCRIPTORS_MIN: u64 = 32;
 
 /// Runs the agent until it exits. `odd` contains warnings about the flags, which are logged.
 ///
@@ -83,7 +82,7 @@ pub fn run(files: &[PathBuf], flags: &Settings, odd: &[String]) -> Result<Exit, 
     };
     let (rpc, ring) = (rpc_config(&config), Arc::clone(&log.ring));
     let server = Server::at_port(port, serf, after_leave, rpc, ring);
-    let mut server = server.map_err(start_error)?;
+    let mut server = server?;
     server.node_mut().owner_stats().process = Some(metrics::process(log, &config));
     let mut program = Program::new(Instant::now(), config.clone(), server.node_mut());
     if !config.collectors.is_empty() {
@@ -103,7 +102,7 @@ pub fn run(files: &[PathBuf], flags: &Settings, odd: &[String]) -> Result<Exit, 
     let (mut rpc_addr, mut http_addr) = (None, None);
     for (service, flag, address) in addresses(&config) {
         let listening = server.listen_for(service, &address);
-        let local = listening.map_err(|error| StartError::cannot_listen(flag, &error))?;
+        let local = listening.map_err(|source| StartError::Listen { flag, source })?;
         match service {
             Service::Rpc => {
                 log.say("==> Starting Serf agent RPC...");
@@ -121,7 +120,10 @@ pub fn run(files: &[PathBuf], flags: &Settings, odd: &[String]) -> Result<Exit, 
     if let (Some(path), Some(rpc_addr)) = (&config.rpc_addr_file, &rpc_addr) {
         // Write atomically, because other processes wait for this file to appear.
         let written = replace(path, format!("{rpc_addr}\n").as_bytes(), Access::Public);
-        written.map_err(|error| address_file_error(path, &error))?;
+        written.map_err(|source| StartError::RpcAddressFile {
+            path: path.clone(),
+            source,
+        })?;
     }
     #[cfg(feature = "mdns")]
     if let Some((discovery, port)) = Discovery::open(&config, &bind_addr.ip(), advertised)? {
@@ -151,12 +153,7 @@ pub(super) fn raise_limit() -> Result<(), StartError> {
         warn!("agent: Failed to raise the file descriptor limit: {error}");
     }
     match descriptor_limit() {
-        Some(limit) if limit < DESCRIPTORS_MIN => {
-            let text = format!(
-                "the file descriptor limit is {limit}, but the agent needs at least {DESCRIPTORS_MIN}; raise the limit (LimitNOFILE or ulimit -n)"
-            );
-            Err(StartError::new(text, &io::Error::from(Errno::MFILE)))
-        }
+        Some(limit) if limit < DESCRIPTORS_MIN => Err(StartError::DescriptorLimit(limit)),
         _ => Ok(()),
     }
 }
@@ -203,16 +200,6 @@ pub(super) fn addresses(config: &Config) -> impl Iterator<Item = (Service, &'sta
     ];
     all.into_iter()
         .filter_map(|(service, flag, address)| Some((service, flag, address?)))
-}
-
-/// Converts an error from creating the node.
-pub(super) fn start_error(error: impl Into<ServerError>) -> StartError {
-    match error.into() {
-        error @ ServerError::Serf(_) => {
-            StartError::new(format!("Failed to start the Serf agent: {error}"), &error)
-        }
-        error => error.into(),
-    }
 }
 
 #[cfg(feature = "http")]
@@ -282,15 +269,6 @@ fn reachable(address: &AddrParts) -> AddrParts {
         address.host = "127.0.0.1".to_owned();
     }
     address
-}
-
-/// The error for a failure to write `rpc_addr_file`.
-pub(super) fn address_file_error(path: &Path, error: &io::Error) -> StartError {
-    let text = format!(
-        "cannot write the RPC address to {}: {error}",
-        path.display()
-    );
-    StartError::new(text, error)
 }
 
 /// The process-level state around the agent's node.

@@ -5,17 +5,18 @@
 //! exponentially. Serf tries each address only once. Joins run concurrently, so an unresponsive address does not delay the others.
 
 use std::collections::{HashMap, HashSet};
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Instant;
-use std::{fmt, io};
 
 use log::{error, info, warn};
 use rand::RngExt;
 use rand::seq::IteratorRandom;
 
 use super::StartError;
-use super::addresses::{addresses_of, refused_interface};
+use super::addresses::addresses_of;
 use super::config::Config;
+use super::error::InterfaceError;
 use crate::cluster::Cluster;
 use crate::mdns::{self, Mdns};
 use crate::model::{MemberStatus, Operation, OperationId, Outcome};
@@ -26,10 +27,20 @@ use crate::serf::Serf;
 /// Most nodes that one round joins.
 const JOINS_MAX: usize = 16;
 
-/// Creates an error about the multicast interface.
-fn refuse(reason: impl fmt::Display) -> StartError {
-    let cause = io::Error::from(io::ErrorKind::AddrNotAvailable);
-    StartError::new(format!("discover: {reason}"), &cause)
+/// Why no interface can be used for multicast DNS.
+#[derive(Debug, thiserror::Error)]
+pub enum MulticastError {
+    #[error("cannot use multicast DNS on interface {interface}: {source}")]
+    Open {
+        interface: String,
+        source: io::Error,
+    },
+    #[error("{0}; choose a network interface with -mdns-iface or -iface")]
+    ListInterfaces(#[source] io::Error),
+    #[error(
+        "no interface has the address {0}; choose a network interface with -mdns-iface or -iface"
+    )]
+    NoInterface(IpAddr),
 }
 
 /// The interface that discovery uses, and the address that it advertises.
@@ -162,37 +173,30 @@ impl Discovery {
 fn core(config: &Config, local: SocketAddr) -> Result<Mdns, StartError> {
     let seed = system_random().random();
     let cluster = config.discover.as_deref().unwrap_or_default();
-    Mdns::new(Instant::now(), cluster, &config.node_name, local, seed)
-        .map_err(|error| StartError::new(format!("discover: {error}"), &error))
+    Mdns::new(Instant::now(), cluster, &config.node_name, local, seed).map_err(StartError::Mdns)
 }
 
 fn open_port(interface: &MulticastInterface) -> Result<MulticastPort, StartError> {
-    MulticastPort::open(interface).map_err(|error| {
-        let name = &interface.name;
-        refuse(format!(
-            "cannot use multicast DNS on interface {name}: {error}"
-        ))
+    MulticastPort::open(interface).map_err(|source| {
+        let interface = interface.name.clone();
+        StartError::Multicast(MulticastError::Open { interface, source })
     })
 }
 
 /// The name of the interface with the address of gossip, or else of the system's default interface for multicast. Without a
 /// default route it is the one with the advertised address.
 fn likely_interface(bind: &IpAddr, local: SocketAddr) -> Result<String, StartError> {
-    let refuse = |reason: String| {
-        refuse(format!(
-            "{reason}; choose a network interface with -mdns-iface or -iface"
-        ))
-    };
     let addr = if bind.is_unspecified() || bind.is_loopback() {
         multicast_source().unwrap_or_else(|_| local.ip())
     } else {
         *bind
     };
-    let all = if_addrs::get_if_addrs().map_err(|error| refuse(error.to_string()))?;
+    let all = if_addrs::get_if_addrs()
+        .map_err(|error| StartError::Multicast(MulticastError::ListInterfaces(error)))?;
     all.into_iter()
         .find(|interface| interface.ip() == addr)
         .map(|interface| interface.name)
-        .ok_or_else(|| refuse(format!("no interface has the address {addr}")))
+        .ok_or(StartError::Multicast(MulticastError::NoInterface(addr)))
 }
 
 /// The source address that the system uses for the mDNS multicast groups.
@@ -230,8 +234,10 @@ fn interface(
         v6: addresses.iter().any(has_v6) && !config.mdns_disable_ipv6,
     };
     if interface.v4.is_none() && !interface.v6 {
-        let reason = "it has no address of the IP version that is enabled";
-        return Err(refused_interface(&interface.name, reason));
+        return Err(StartError::Interface {
+            name: interface.name,
+            error: InterfaceError::IpVersionDisabled,
+        });
     }
     Ok(interface)
 }

@@ -16,7 +16,7 @@ use zeroize::Zeroizing;
 
 use super::StartError;
 use super::config::Config;
-use crate::gossip::codec::keyring::{Key, Keyring, KeyringError};
+use crate::gossip::codec::keyring::{Key, Keyring};
 use crate::node::files::{Access, regular_file, replace};
 use crate::reactor::bind;
 
@@ -33,7 +33,7 @@ pub(super) fn keyring(
     let ring = match (read(&path), configured) {
         (Ok(ring), None) => ring,
         (Ok(ring), Some(key)) => resume(ring, key, &path, warnings)?,
-        (Err(error), Some(key)) if error.cause == Some(io::ErrorKind::NotFound) => {
+        (Err(error), Some(key)) if error.io_kind() == Some(io::ErrorKind::NotFound) => {
             return Ok(Some(Keyring::seeded(key)));
         }
         (Err(error), _) => return Err(error),
@@ -64,13 +64,11 @@ fn resume(
     path: &Path,
     warnings: &mut Vec<String>,
 ) -> Result<Keyring, StartError> {
-    let (path, before) = (path.display(), ring.keys().to_vec());
-    let ring = ring.resume(key.clone()).map_err(|error: KeyringError| {
-        let text = format!(
-            "encrypt_key does not match any key in keyring_file {path}; remove one of the two options"
-        );
-        StartError::new(text, &error)
-    })?;
+    let before = ring.keys().to_vec();
+    let ring = ring
+        .resume(key.clone())
+        .map_err(|_| StartError::KeyNotInKeyring(path.to_owned()))?;
+    let path = path.display();
     if !before.iter().all(|key| ring.keys().contains(key)) {
         warnings.push(format!(
             "encrypt_key has changed and replaces the keys in {path}; if the other members still use the old keys, set encrypt_key to a key that `serfling keys -list` shows on one of them"
@@ -106,9 +104,8 @@ pub(super) fn keep(config: &Config, ring: &Keyring) -> Option<PathBuf> {
 }
 
 fn read(path: &Path) -> Result<Keyring, StartError> {
-    let shown = path.display();
-    let text = regular_file::read_to_string(path).map_err(|error| {
-        let advice = match error.kind() {
+    let text = regular_file::read_to_string(path).map_err(|source| {
+        let advice = match source.kind() {
             io::ErrorKind::NotFound => {
                 "; create it as a JSON array, [\"KEY\"], with a key from `serfling keygen`"
                     .to_owned()
@@ -119,14 +116,17 @@ fn read(path: &Path) -> Result<Keyring, StartError> {
             }
             _ => String::new(),
         };
-        StartError::new(
-            format!("cannot read keyring_file {shown}: {error}{advice}"),
-            &error,
-        )
+        StartError::KeyringUnreadable {
+            path: path.to_owned(),
+            source,
+            advice,
+        }
     })?;
     let text = Zeroizing::new(text);
-    Keyring::from_json(&text)
-        .map_err(|error| StartError::new(format!("keyring_file {shown}: {error}"), &error))
+    Keyring::from_json(&text).map_err(|source| StartError::KeyringFile {
+        path: path.to_owned(),
+        source,
+    })
 }
 
 /// Returns a `chown` command if this user owns the directory but not the file, as happens after running the agent as root.

@@ -223,10 +223,7 @@ fn time_zone(named: &str) -> TimeZone {
 }
 
 fn stdout(json: bool) -> Result<Stream, StartError> {
-    Stream::open(io::stdout(), move |count| notice(json, count)).map_err(|error| {
-        let text = format!("cannot write the log to standard output: {error}");
-        StartError::new(text, &error)
-    })
+    Stream::open(io::stdout(), move |count| notice(json, count)).map_err(StartError::Stdout)
 }
 
 /// Prints a fatal error on standard output, through the logger if one is installed, and waits briefly for the write.

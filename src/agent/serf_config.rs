@@ -62,10 +62,10 @@ pub(super) fn bind_address(config: &Config) -> Result<SocketAddr, StartError> {
 
 /// Binds the gossip port.
 pub(super) fn bind(addr: SocketAddr) -> Result<GossipPort, StartError> {
-    GossipPort::bind(addr).map_err(|error| {
-        let cause = cause_for_both(addr, &error);
-        let text = format!("cannot listen for gossip on {addr}: {cause}; use -bind=ADDRESS:PORT to choose a different address");
-        StartError::new(text, &error)
+    GossipPort::bind(addr).map_err(|source| StartError::ListenGossip {
+        addr,
+        diagnosis: cause_for_both(addr, &source),
+        source,
     })
 }
 
@@ -140,15 +140,12 @@ fn announced(bind: IpAddr) -> Result<IpAddr, StartError> {
 }
 
 /// Resolves a configured address. This blocks, which is acceptable during startup.
-fn resolve(what: &'static str, address: &AddrParts) -> Result<SocketAddr, StartError> {
-    address.resolve().map_err(|error| {
-        let name = &address.host;
-        let advice = match addresses_of(name) {
-            Ok(_) => format!("; {name} is a network interface; use -iface={name}"),
-            Err(_) => String::new(),
-        };
-        let text = format!("cannot resolve the {what} address {address}: {error}{advice}");
-        StartError::new(text, &error)
+fn resolve(role: &'static str, address: &AddrParts) -> Result<SocketAddr, StartError> {
+    address.resolve().map_err(|source| StartError::Resolve {
+        role,
+        address: address.clone(),
+        source,
+        is_interface: addresses_of(&address.host).is_ok(),
     })
 }
 
@@ -156,8 +153,9 @@ fn resolve(what: &'static str, address: &AddrParts) -> Result<SocketAddr, StartE
 pub(super) fn tags(config: &Config) -> Result<Tags, StartError> {
     match &config.tags_file {
         Some(path) => {
-            let tags = read_tags(path).map_err(|reason| {
-                StartError::wrong(format!("tags_file {}: {reason}", path.display()))
+            let tags = read_tags(path).map_err(|error| StartError::TagsFile {
+                path: path.clone(),
+                error,
             })?;
             info!(
                 "agent: Restored {} tag(s) from {}",
@@ -170,8 +168,9 @@ pub(super) fn tags(config: &Config) -> Result<Tags, StartError> {
     }
 }
 
+/// Why a tags file could not be loaded.
 #[derive(Debug, thiserror::Error)]
-enum TagsFileError {
+pub enum TagsFileError {
     #[error("cannot be read: {0}")]
     Read(io::Error),
     #[error("is not a JSON object of strings: {0}")]

@@ -72,10 +72,7 @@ pub(super) struct Syslog {
 impl Syslog {
     /// Connects to syslog.
     pub(super) fn connect(facility: Facility) -> Result<Self, StartError> {
-        Self::connect_to(PATHS.map(PathBuf::from).to_vec(), facility).map_err(|error| {
-            let text = format!("cannot connect to syslog: {error}; is a syslog daemon running?");
-            StartError::new(text, &error)
-        })
+        Self::connect_to(PATHS.map(PathBuf::from).to_vec(), facility).map_err(StartError::Syslog)
     }
 
     fn connect_to(paths: Vec<PathBuf>, facility: Facility) -> io::Result<Self> {

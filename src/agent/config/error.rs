@@ -1,6 +1,14 @@
 //! Errors in configuration values and files. The caller adds the option name, or the file name and line number.
 
 use std::fmt::Display;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::table::ParseError;
+use super::{NODE_NAME_BYTES_MAX, format_duration};
+use crate::agent::syslog::UnknownFacility;
+use crate::model::MemoryBudget;
+use crate::util::address::AddrError;
 
 /// An invalid value for an option or flag.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -45,9 +53,49 @@ impl ValueError {
     }
 }
 
+/// Why the value of an option is rejected, by itself or in combination with other options.
+#[derive(Debug, thiserror::Error)]
+pub enum OptionError {
+    /// The value does not parse as the option's type.
+    #[error(transparent)]
+    Parse(ParseError),
+    #[error(transparent)]
+    Address(#[from] AddrError),
+    #[error(transparent)]
+    SyslogFacility(#[from] UnknownFacility),
+    #[error("not supported by this build")]
+    FeatureDisabled,
+    #[error("{} is longer than the suspicion timeout of {} (suspicion_mult times probe_interval), so a suspect member could not refute in time", format_duration(*.interval), format_duration(*.timeout))]
+    GossipSlowerThanSuspicion {
+        interval: Duration,
+        timeout: Duration,
+    },
+    #[error("{0} is below the minimum of {min} bytes", min = MemoryBudget::MIN.bytes())]
+    BudgetTooSmall(usize),
+    #[error("cannot be combined with tags or role")]
+    ConflictsWithTags,
+    #[error("names must not be empty")]
+    EmptyName,
+    #[error("requires the discover option")]
+    RequiresDiscover,
+    #[error("discover requires IPv4 or IPv6, but both are disabled")]
+    NoIpVersion,
+    #[error("the host is missing; specify an address that other nodes can reach")]
+    MissingHost,
+    #[error("{0:?} must consist of 1 to {NODE_NAME_BYTES_MAX} letters, digits, dashes and dots")]
+    InvalidNodeName(String),
+    #[error("{} is a configuration file; choose a different path", .0.display())]
+    IsConfigFile(PathBuf),
+    #[error("{} is a directory; specify a file", .0.display())]
+    IsDirectory(PathBuf),
+    /// Another option, or standard output, uses the same file.
+    #[error("{0} refers to the same file; use a different path")]
+    SameFile(&'static str),
+}
+
 /// An error in the contents of a configuration file.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum FileError {
+pub enum FileError {
     #[error("the file is empty; an empty configuration is written as {{}}")]
     Empty,
     #[error(

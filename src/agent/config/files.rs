@@ -22,7 +22,7 @@ use serde::de::{Deserialize, Deserializer as _, IgnoredAny, MapAccess, Visitor};
 use serde_json::Value as Json;
 use zeroize::Zeroizing;
 
-use super::error::FileError;
+use super::error::{FileError, OptionError};
 use super::folder::{Entries, Uses};
 use super::{Key, Report, Settings, ValueKind, keys};
 use crate::agent::StartError;
@@ -84,7 +84,7 @@ pub(super) fn read(
     let (mut sources, mut others) = (Vec::new(), Vec::new());
     for path in paths {
         if path.is_dir() {
-            let entries = Entries::of(path).map_err(|error| unreadable(path, &error));
+            let entries = Entries::of(path).map_err(|error| unreadable(path, error));
             let entries = report.take(entries).unwrap_or_default();
             others.extend(entries.others);
             let files = entries.read.into_iter();
@@ -115,11 +115,7 @@ pub(super) fn read(
     for path in &read {
         let key = merged.owner_of(path);
         if let Some(key) = key.or_else(|| flags.owner_of(path)) {
-            let path = path.display();
-            report.refuse(
-                key,
-                format!("{path} is a configuration file; choose a different path"),
-            );
+            report.refuse(key, OptionError::IsConfigFile(path.clone()));
         }
     }
     // The directory may also contain keyrings, tags files and event handlers.
@@ -142,7 +138,7 @@ fn warn_of_replaced_secrets(before: &Settings, source: &Source, report: &mut Rep
     }
 }
 
-fn unreadable(path: &Path, error: &io::Error) -> StartError {
+fn unreadable(path: &Path, error: io::Error) -> StartError {
     let is_refused = error.kind() == io::ErrorKind::PermissionDenied;
     let advice = match std::env::var_os(COPIES) {
         // The file was probably created by root with a strict umask.
@@ -155,7 +151,11 @@ fn unreadable(path: &Path, error: &io::Error) -> StartError {
         _ if is_refused => "; the agent's user needs read permission".to_owned(),
         _ => String::new(),
     };
-    StartError::wrong(format!("cannot read {}: {error}{advice}", path.display()))
+    StartError::ConfigUnreadable {
+        path: path.to_owned(),
+        error,
+        advice,
+    }
 }
 
 /// Returns the path of systemd's copy of a file, if the agent runs as a service with credentials.
@@ -208,7 +208,7 @@ fn read_file(path: &Path, pipes: Pipes, report: &mut Report) -> Settings {
         )),
     };
     // The content may include secrets, so it is zeroized on drop.
-    let bytes = bytes.map_err(|error| unreadable(path, &error));
+    let bytes = bytes.map_err(|error| unreadable(path, error));
     let bytes = Zeroizing::new(report.take(bytes).unwrap_or_else(|| b"{}".to_vec()));
     let settings = Settings::from_json(path, &bytes, report);
     if SECRETS.iter().any(|key| settings.text(key).is_some()) {
@@ -264,9 +264,13 @@ impl Settings {
             }
         }
         sort::by_key(&mut mistakes, |(line, _)| *line);
-        let errors = mistakes.into_iter().map(|(line, message)| {
-            StartError::wrong(format!("{}:{line}: {message}", path.display()))
-        });
+        let errors = mistakes
+            .into_iter()
+            .map(|(line, source)| StartError::ConfigFile {
+                path: path.to_owned(),
+                line,
+                source: Box::new(source),
+            });
         report.problems.extend(errors);
         settings
     }

@@ -6,7 +6,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::{Report, Settings};
+use super::{OptionError, Report, Settings};
 use crate::node::files::Target;
 use crate::util::address::RpcAddr;
 
@@ -69,8 +69,7 @@ impl Settings {
         for (key, path) in self.owned() {
             let text = path.as_os_str().as_encoded_bytes();
             if text.ends_with(b"/") || text.ends_with(b"/.") {
-                let path = path.display();
-                report.refuse(key, format!("{path} is a directory; specify a file"));
+                report.refuse(key, OptionError::IsDirectory(path));
                 continue;
             }
             // An unresolvable path is reported later, when it is opened.
@@ -78,10 +77,7 @@ impl Settings {
                 continue;
             };
             if let Some((other, _)) = others.iter().find(|(_, other)| *other == target) {
-                report.refuse(
-                    key,
-                    format!("{other} refers to the same file; use a different path"),
-                );
+                report.refuse(key, OptionError::SameFile(other));
             }
             others.push((key, target));
         }

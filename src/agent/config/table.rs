@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
+use super::error::OptionError;
 use super::profile::Profile;
 use super::{
     DURATION_MIN, EventScript, Protocol, Report, ValueError, encrypt_key, format_duration,
@@ -508,7 +509,7 @@ impl Settings {
     ) -> T {
         let value = self.0.get(path).map(|texts| read(texts)).transpose();
         let value = value.unwrap_or_else(|error| {
-            report.refuse(path, error);
+            report.refuse(path, OptionError::Parse(error));
             keys().find(|key| key.path == path && key.kind == ValueKind::Number)?;
             read(defaults.0.get(path)?).ok()
         });
@@ -547,7 +548,7 @@ impl<T: Form> Form for Option<T> {
 }
 
 /// The error of any option's parser. Each parser has its own error type, and the report only displays it.
-type ParseError = Box<dyn std::error::Error>;
+pub(super) type ParseError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A field type that can be parsed from settings.
 trait Value: Sized {

@@ -1,0 +1,182 @@
+//! Errors that prevent the agent from starting or reloading its configuration. Each message says what to do next.
+
+use std::error::Error;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+
+use super::config::{FileError, OptionError};
+use super::daemon::DESCRIPTORS_MIN;
+use super::serf_config::TagsFileError;
+use crate::gossip::KeyringFileError;
+use crate::model::InvalidField;
+use crate::node::ServerError;
+use crate::reactor::bind;
+use crate::serf::SerfError;
+use crate::util::address::AddrParts;
+
+/// An error that prevents the agent from starting, or makes it exit.
+///
+/// An I/O error in a variant's source chain means that the failure [depends on the host](Self::may_change). An I/O error in a
+/// field named `error` is only displayed.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    #[error("cannot read {}: {error}{advice}", .path.display())]
+    ConfigUnreadable {
+        path: PathBuf,
+        error: io::Error,
+        advice: String,
+    },
+    #[error("{}:{line}: {source}", .path.display())]
+    ConfigFile {
+        path: PathBuf,
+        line: usize,
+        source: Box<FileError>,
+    },
+    #[error("{option}: {error}")]
+    InvalidOption { option: String, error: OptionError },
+    #[error("{0}")]
+    InvalidField(#[from] InvalidField),
+    #[error("{first} (and {more} more; run with -check to list all errors)")]
+    Multiple { first: Box<Self>, more: usize },
+    #[error("tags_file {}: {error}", .path.display())]
+    TagsFile { path: PathBuf, error: TagsFileError },
+    #[error("cannot read keyring_file {}: {source}{advice}", .path.display())]
+    KeyringUnreadable {
+        path: PathBuf,
+        source: io::Error,
+        advice: String,
+    },
+    #[error("keyring_file {}: {source}", .path.display())]
+    KeyringFile {
+        path: PathBuf,
+        source: KeyringFileError,
+    },
+    #[error("encrypt_key does not match any key in keyring_file {}; remove one of the two options", .0.display())]
+    KeyNotInKeyring(PathBuf),
+    #[error("cannot write the RPC address to {}: {source}", .path.display())]
+    RpcAddressFile { path: PathBuf, source: io::Error },
+    #[error("event_handlers: cannot run {command}: {}", bind::words(.source))]
+    HandlerNotExecutable { command: String, source: io::Error },
+
+    #[error("cannot resolve the {role} address {address}: {source}{}", interface_advice(.address, *.is_interface))]
+    Resolve {
+        role: &'static str,
+        address: AddrParts,
+        source: io::Error,
+        is_interface: bool,
+    },
+    #[error("interface {name}: {error}")]
+    Interface { name: String, error: InterfaceError },
+    #[error(
+        "cannot list the addresses of this host: {0}; set -advertise=ADDRESS to an address that other nodes can reach"
+    )]
+    ListAddresses(#[source] io::Error),
+    #[error(
+        "no private IP address found to advertise (this host has {addresses}); set -advertise=ADDRESS or -bind=ADDRESS to an address that other nodes can reach"
+    )]
+    NoPrivateAddress { addresses: String },
+    #[error(
+        "cannot listen for gossip on {addr}: {diagnosis}; use -bind=ADDRESS:PORT to choose a different address"
+    )]
+    ListenGossip {
+        addr: SocketAddr,
+        diagnosis: String,
+        source: io::Error,
+    },
+    #[error("-{flag}: {source}")]
+    Listen {
+        flag: &'static str,
+        source: ServerError,
+    },
+    #[error(
+        "start_join: no address is reachable ({failures}), so the agent would exit; use retry_join to keep trying"
+    )]
+    JoinUnreachable { failures: String, source: io::Error },
+    #[cfg(feature = "mdns")]
+    #[error("discover: {0}")]
+    Mdns(#[from] crate::mdns::MdnsError),
+    #[cfg(feature = "mdns")]
+    #[error("discover: {0}")]
+    Multicast(super::discovery::MulticastError),
+
+    #[error(
+        "the file descriptor limit is {0}, but the agent needs at least {DESCRIPTORS_MIN}; raise the limit (LimitNOFILE or ulimit -n)"
+    )]
+    DescriptorLimit(u64),
+    #[error("cannot write the log to standard output: {0}")]
+    Stdout(#[source] io::Error),
+    #[error("cannot connect to syslog: {0}; is a syslog daemon running?")]
+    Syslog(#[source] io::Error),
+    #[error("{0}")]
+    Logger(#[from] log::SetLoggerError),
+    #[error("Failed to start the Serf agent: {0}")]
+    Serf(#[from] SerfError),
+    #[error("{0}")]
+    Server(#[source] ServerError),
+    #[error("{0}")]
+    Io(#[from] io::Error),
+}
+
+/// Why a network interface cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum InterfaceError {
+    #[error("no such interface, or it has no address; available interfaces: {}", .available.join(", "))]
+    NotFound { available: Vec<String> },
+    #[error("no usable address")]
+    NoUsableAddress,
+    #[error("does not have the address {0}")]
+    AddressNotAssigned(IpAddr),
+    #[cfg(feature = "mdns")]
+    #[error("it has no address of the IP version that is enabled")]
+    IpVersionDisabled,
+}
+
+impl StartError {
+    /// The kind of the first I/O error in the source chain.
+    pub(super) fn io_kind(&self) -> Option<io::ErrorKind> {
+        let mut chain = std::iter::successors(self.source(), |&error| error.source());
+        chain.find_map(|error| error.downcast_ref().map(io::Error::kind))
+    }
+
+    /// Returns the address flag if the error is that its address is in use.
+    pub fn taken_flag(&self) -> Option<&'static str> {
+        match self {
+            Self::Listen { flag, .. } if self.io_kind() == Some(io::ErrorKind::AddrInUse) => {
+                Some(flag)
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether the error depends on the current state of the host rather than on the configuration, and so may be transient.
+    pub fn may_change(&self) -> bool {
+        match self {
+            Self::Interface { .. } | Self::NoPrivateAddress { .. } | Self::DescriptorLimit(_) => {
+                true
+            }
+            #[cfg(feature = "mdns")]
+            Self::Multicast(_) => true,
+            _ => self.io_kind().is_some(),
+        }
+    }
+}
+
+impl From<ServerError> for StartError {
+    fn from(error: ServerError) -> Self {
+        match error {
+            ServerError::Serf(error) => Self::Serf(error),
+            error => Self::Server(error),
+        }
+    }
+}
+
+/// Suggests `-iface` if the name of a network interface was given as a host.
+fn interface_advice(address: &AddrParts, is_interface: bool) -> String {
+    let name = &address.host;
+    if is_interface {
+        format!("; {name} is a network interface; use -iface={name}")
+    } else {
+        String::new()
+    }
+}
