@@ -507,7 +507,9 @@ impl Scene {
         while let Some(file) = self.serf.poll_file() {
             let result = match file {
                 FileCommand::Keyring(_) => Ok(()),
-                FileCommand::Tags(_) | FileCommand::Snapshot(_) => Err("full".into()),
+                FileCommand::Tags(_) | FileCommand::Snapshot(_) => {
+                    Err(std::io::ErrorKind::StorageFull.into())
+                }
             };
             self.serf.file_written(self.now, result);
         }

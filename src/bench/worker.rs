@@ -26,7 +26,7 @@ use super::plan::{Plan, PlanError, Workload};
 use super::report::{Recorder, Sample, Samples};
 use super::schedule::Schedule;
 use super::sequence::Arrival;
-use crate::client::{Client, ClientError, ERRORS_WITHOUT_BODY, Result, decode};
+use crate::client::{Client, ClientError, Result, decode, is_error_without_body};
 use crate::wire::rpc::{QueryEventRecord, QueryRecord};
 
 /// Time between status updates, and so the longest wait.
@@ -399,7 +399,7 @@ impl<'a> Worker<'a> {
         let codec = &mut self.codecs[request.workload];
         let is_meant_to_fail = codec.workload == Workload::Join && self.shared.plan.join.is_none();
         let error = match header.error {
-            Some(error) if ERRORS_WITHOUT_BODY.contains(&&*error) => {
+            Some(error) if is_error_without_body(&error) => {
                 return Err(ClientError::Agent(error));
             }
             error => error.filter(|_| !is_meant_to_fail),

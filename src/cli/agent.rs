@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use super::arguments::{Arguments, invalid};
-use super::output::print;
+use super::output::{print, print_error};
 use super::texts::with_hint;
-use super::{CliError, Result, fail, printable, service};
+use super::{CliError, Result, printable, service};
 use crate::agent::StartError;
 use crate::agent::check::check;
 use crate::agent::config::{Report, Settings, ValueKind, keys};
@@ -62,7 +62,8 @@ fn report(arguments: &Arguments, wrong: &[CliError], report: &Report) -> Result 
         with_hint(&text, listen_hint(error))
     });
     let flags = wrong.iter().map(|error| format!("==> {error}"));
-    fail(flags.chain(texts).collect::<Vec<_>>().join("\n"))
+    print_error(&flags.chain(texts).collect::<Vec<_>>().join("\n"));
+    Err(CliError::Said)
 }
 
 /// Returns a hint if the RPC address is in use.

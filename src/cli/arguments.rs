@@ -8,11 +8,12 @@
 //! place where they count as arguments.
 
 use std::borrow::Cow;
+use std::error::Error;
 use std::ffi::{OsStr, OsString};
-use std::fmt::Display;
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
+use super::error::{CommandError, UsageError};
 use super::spec::{CommandSpec, FlagSpec, Words};
 use super::texts::similar_to;
 use super::{CliError, Result, fail, wrong};
@@ -29,8 +30,13 @@ pub(super) enum Parsed {
 }
 
 /// Turns the error of a flag's value into one of the command.
-pub(super) fn invalid<E: Display>(flag: &str) -> impl Fn(E) -> CliError {
-    move |error| CliError::Usage(format!("invalid value for flag -{flag}: {error}"))
+pub(super) fn invalid<E: Into<Box<dyn Error>>>(flag: &str) -> impl Fn(E) -> CliError {
+    move |error| {
+        CliError::Usage(UsageError::InvalidValue {
+            flag: flag.to_owned(),
+            source: error.into(),
+        })
+    }
 }
 
 /// The arguments of a command. All flags are known to the command, and all values have the right type.
@@ -102,7 +108,7 @@ impl Arguments {
     fn take_flag(&mut self, flag: &str, rest: &mut std::slice::Iter<'_, OsString>) -> Result {
         let bare = flag.strip_prefix('-').unwrap_or(flag);
         if bare.is_empty() || bare.starts_with(['-', '=']) {
-            return wrong(format!("bad flag syntax: -{flag}"));
+            return wrong(UsageError::FlagSyntax(flag.to_owned()));
         }
         let (name, value) = match bare.split_once('=') {
             Some((name, value)) => (name, Some(value.to_owned())),
@@ -117,7 +123,10 @@ impl Arguments {
             let names: Vec<&str> = names.iter().map(String::as_str).collect();
             let otherwise = format!("see `{{program}} {} -h`", self.spec.name);
             let advice = similar_to(&format!("-{}", name.replace('_', "-")), &names, &otherwise);
-            return wrong(format!("flag provided but not defined: -{name}; {advice}"));
+            return wrong(UsageError::UnknownFlag {
+                name: name.to_owned(),
+                advice,
+            });
         };
         let value = match value {
             Some(value) => value,
@@ -127,7 +136,11 @@ impl Arguments {
             }
             None => match rest.next() {
                 Some(value) => text_of(value).into_owned(),
-                None => return wrong(format!("flag needs an argument: use {}", spec.syntax())),
+                None => {
+                    return wrong(UsageError::MissingValue {
+                        syntax: spec.syntax(),
+                    });
+                }
             },
         };
         let value = if spec.takes_any_bytes {
@@ -135,15 +148,17 @@ impl Arguments {
         } else {
             // The value is shown as it was typed: it may be a path.
             let text = lossless::to_text(&value).map(Cow::into_owned);
-            text.ok_or_else(|| CliError::Usage(format!("the value of -{name} is not valid UTF-8")))?
+            text.ok_or(UsageError::NotUtf8 { flag: spec.name })?
         };
         match spec.kind {
-            ValueKind::Switch if boolean(&value).is_none() => wrong(format!(
-                "invalid boolean value {value:?} for -{name}: use -{name}=true or -{name}=false"
-            )),
-            ValueKind::Number if number(&value).is_none() => wrong(format!(
-                "invalid value {value:?} for flag -{name}: expected an integer"
-            )),
+            ValueKind::Switch if boolean(&value).is_none() => wrong(UsageError::NotBoolean {
+                flag: spec.name,
+                value,
+            }),
+            ValueKind::Number if number(&value).is_none() => wrong(UsageError::NotInteger {
+                flag: spec.name,
+                value,
+            }),
             _ => {
                 self.flags.push((spec.name, value));
                 Ok(())
@@ -159,14 +174,14 @@ impl Arguments {
             return Ok(());
         };
         let value = value.to_string_lossy();
-        let text = format!("the boolean flag -{name} requires \"=\" before its value");
         if !self.spec.is_service() {
-            return wrong(format!(
-                "{text}: use -{name}={value}, or -{name} -- {value} to pass it as an argument"
-            ));
+            return wrong(UsageError::DetachedBoolean {
+                flag: name.to_owned(),
+                value: value.into_owned(),
+            });
         }
         self.warnings.push(format!(
-            "{text}, so it is enabled here: use -{name}={value}"
+            "the boolean flag -{name} requires \"=\" before its value, so it is enabled here: use -{name}={value}"
         ));
         Ok(())
     }
@@ -193,9 +208,11 @@ impl Arguments {
         };
         let name = self.spec.name;
         if let Some((word, advice)) = refused {
-            return wrong(format!(
-                "`{name}` does not accept the argument {word:?}: {advice}"
-            ));
+            return wrong(UsageError::UnexpectedArgument {
+                command: name,
+                argument: word.clone(),
+                advice,
+            });
         }
         if let Words::Named(_) = self.spec.words {
             let text = "is treated as an argument, because flags must come before arguments";
@@ -259,7 +276,7 @@ impl Arguments {
     pub(super) fn pairs(&self, name: &str) -> Result<Vec<(String, String)>> {
         let pair = |text: String| match text.split_once('=') {
             Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-            _ => fail(format!("Error: Invalid tag: '{text}': expected KEY=VALUE")),
+            _ => fail(CommandError::InvalidTag(text)),
         };
         self.texts(&[name]).into_iter().map(pair).collect()
     }

@@ -1,5 +1,6 @@
 //! The `bench` command: translates flags into load tests, runs them, and turns the results into output and an exit status.
 
+mod error;
 mod report;
 mod sweep;
 mod threshold;
@@ -11,14 +12,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde::Deserialize as _;
 use serde::de::IntoDeserializer as _;
-use serde::de::value::Error as ValueError;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
+pub(super) use self::error::{BenchFailure, BenchUsageError};
 use self::threshold::Threshold;
 use super::arguments::{Arguments, invalid};
+use super::error::{CommandError, UsageError};
 use super::output::{Format, Progress, print, print_error, to_json};
 use super::rpc::{call_failed, options, own_name, watch_signals};
-use super::texts::with_hint;
 use super::{CliError, Result, fail, wrong};
 use crate::bench::{self, BenchError, Plan, Report, Workload};
 use crate::client::{Client, Options};
@@ -80,7 +81,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
 fn check_flag_conflicts(arguments: &Arguments) -> Result {
     let is_given = |name| arguments.given(name).is_some();
     if is_given("plot") && !is_given("sweep") {
-        return wrong("-plot needs -sweep");
+        return wrong(BenchUsageError::PlotWithoutSweep);
     }
     for (flag, others) in [
         (
@@ -93,7 +94,7 @@ fn check_flag_conflicts(arguments: &Arguments) -> Result {
             .iter()
             .find(|other| is_given(flag) && is_given(other))
         {
-            return wrong(format!("-{flag} cannot be combined with -{other}"));
+            return wrong(BenchUsageError::ConflictingFlags(flag, other));
         }
     }
     Ok(())
@@ -147,26 +148,22 @@ fn check_completed(run: &Report) -> Result {
     let totals = &run.totals;
     if let Some(first) = &run.first_error {
         let (errors, sent) = (totals.errors, totals.sent);
-        return fail(format!(
-            "Error: the agent rejected {errors} of {sent} requests. The first error was: {first}"
-        ));
+        return fail(BenchFailure::Rejected {
+            errors,
+            sent,
+            first: first.clone(),
+        });
     }
     if totals.unanswered > 0 {
         let (count, timeout) = (totals.unanswered, run.plan.timeout);
-        return fail(with_hint(
-            &format!("Error: {count} requests had no response {timeout:?} after the load ended"),
-            Some("the agent is stalled or overloaded; lower -rate, or raise -timeout"),
-        ));
+        return fail(BenchFailure::Unanswered { count, timeout });
     }
     Ok(())
 }
 
 fn check_not_ended(run: &Report) -> Result {
     match &run.ended {
-        Some(cause) => fail(with_hint(
-            &format!("Error: the run ended early: {cause}"),
-            Some("check the agent's log"),
-        )),
+        Some(cause) => fail(BenchFailure::EndedEarly(cause.clone())),
         None => Ok(()),
     }
 }
@@ -206,8 +203,8 @@ impl Session {
             !self.is_interrupted()
         });
         report.map_err(|error| match error {
-            BenchError::Plan(error) => CliError::Usage(error.to_string()),
-            BenchError::Client(error) => call_failed("Error")(error),
+            BenchError::Plan(error) => CliError::Usage(BenchUsageError::Plan(error).into()),
+            BenchError::Client(error) => call_failed("Error")(error).into(),
         })
     }
 
@@ -232,7 +229,7 @@ impl<'a> OutputFile<'a> {
         };
         let mut options = File::options();
         let file = options.create(true).write(true).truncate(false).open(path);
-        let file = file.map_err(|error| write_failed(path, &error))?;
+        let file = file.map_err(|error| write_failed(path, error))?;
         Ok(Some(Self { path, file }))
     }
 
@@ -240,12 +237,13 @@ impl<'a> OutputFile<'a> {
         // This fails for a pipe or a device, which needs no truncation.
         let _ = self.file.set_len(0);
         let written = self.file.write_all(text.as_bytes());
-        written.map_err(|error| write_failed(self.path, &error))
+        written.map_err(|error| write_failed(self.path, error))
     }
 }
 
-fn write_failed(path: &str, error: &std::io::Error) -> CliError {
-    CliError::Failed(format!("Error writing {path}: {error}"))
+fn write_failed(path: &str, source: std::io::Error) -> CliError {
+    let path = path.into();
+    CommandError::WriteFile { path, source }.into()
 }
 
 /// Deletes the tag that the `tags` workload has set. An agent that has exited has no tags to delete.
@@ -285,9 +283,7 @@ fn plan(arguments: &Arguments, agent: &Options) -> Result<Plan> {
         [] => {}
         [mix] => plan.mix = mix.split(',').map(weighted).collect::<Result<_, _>>()?,
         _ => {
-            return wrong(
-                "Too many command line arguments. Write a mix as one argument: members:3,event:1",
-            );
+            return wrong(BenchUsageError::SeveralMixes);
         }
     }
     for (name, value) in [
@@ -328,18 +324,15 @@ fn plan(arguments: &Arguments, agent: &Options) -> Result<Plan> {
 fn weighted(part: &str) -> Result<(Workload, u32)> {
     let (name, weight) = part.split_once(':').unwrap_or((part, "1"));
     let workload = Workload::deserialize(name.into_deserializer());
-    // serde's message lists the valid names.
-    let unknown = |error: ValueError| error.to_string().replace("variant", "workload");
-    let workload = workload.map_err(|error| CliError::Usage(unknown(error)))?;
+    let workload =
+        workload.map_err(|error| UsageError::Bench(BenchUsageError::UnknownWorkload(error)))?;
     match weight.parse() {
         Ok(weight) if weight > 0 => Ok((workload, weight)),
-        _ => wrong(format!(
-            "invalid weight {weight:?}: write NAME:NUMBER, as in members:3"
-        )),
+        _ => wrong(BenchUsageError::InvalidWeight(weight.to_owned())),
     }
 }
 
 fn number<T: TryFrom<i64>>(arguments: &Arguments, name: &str) -> Result<Option<T>> {
     let number = arguments.number(name).map(T::try_from).transpose();
-    number.map_err(|_| invalid(name)("the number must not be negative"))
+    number.or_else(|_| wrong(BenchUsageError::Negative(name.to_owned())))
 }

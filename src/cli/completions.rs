@@ -12,10 +12,11 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use super::arguments::{Arguments, Parsed, parse};
+use super::error::{CommandError, UsageError};
 use super::output::print;
 use super::rpc::options;
 use super::spec::{COMMANDS, CommandSpec, FlagSpec, Words};
-use super::texts::{failed, fill};
+use super::texts::fill;
 use super::{CliError, Result, manual, wrong};
 use crate::client::Client;
 use crate::model::{Member, MemberStatus};
@@ -48,12 +49,10 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     }
     let words = arguments.text_words();
     let Some((shell, line)) = words.split_first() else {
-        return wrong("Specify a shell (bash, zsh or fish) or -install=PATH.");
+        return wrong(UsageError::MissingShell);
     };
     let Some((_, _, script)) = SCRIPTS.iter().find(|(name, ..)| name == shell) else {
-        return wrong(format!(
-            "Unsupported shell {shell:?}. Completions are available for bash, zsh and fish."
-        ));
+        return wrong(UsageError::UnsupportedShell(shell.clone()));
     };
     let Some((_, line)) = line.split_first() else {
         print(script.trim_end());
@@ -87,7 +86,7 @@ fn install(folder: &Path) -> Result {
     for (path, text) in scripts.into_iter().chain(pages) {
         let path = folder.join(path);
         write_for_all(&path, text.as_bytes())
-            .map_err(failed(&format!("Error writing {}", path.display())))?;
+            .map_err(|source| CommandError::WriteFile { path, source })?;
     }
     print(&format!("Installed under {}/share", folder.display()));
     Ok(())

@@ -9,12 +9,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::arguments::Arguments;
+use super::error::{CommandError, FilterProblem};
 use super::output::{Format, is_read, print, print_after, print_error, some_names, to_json};
 use super::printable::{line, quoted};
 use super::rpc::{
     LOOK_UP, QueryReplies, ask, call_failed, connect, name_and_payload, watch_interrupt,
 };
-use super::texts::with_hint;
 use super::{CliError, Result, fail, outcomes, printable};
 use crate::client::{Client, ClientError, QueryReply, StreamEvent, Subscription};
 use crate::model::{Member, QueryRequest, VersionRange};
@@ -33,9 +33,7 @@ pub(super) fn send_event(arguments: &Arguments) -> Result {
 pub(super) fn query(arguments: &Arguments) -> Result {
     let Ok(format) = Format::of(arguments) else {
         let format = arguments.given("format").unwrap_or_default();
-        return fail(format!(
-            "Invalid format: {format}: use -format=text or -format=json"
-        ));
+        return fail(CommandError::QueryFormat(format.to_owned()));
     };
     let request = request(arguments)?;
     let mut client = connect(arguments)?;
@@ -105,12 +103,7 @@ fn check_reached(request: &QueryRequest, answers: &QueryReplies, asked_nobody: b
         return Ok(());
     }
     if asked_nobody {
-        let names = request.filter_nodes.iter().map(String::as_str);
-        let text = format!("Error: no member is named {}", some_names(names));
-        return fail(with_hint(
-            &text,
-            Some("run `{program} members` to list all members"),
-        ));
+        return fail(CommandError::UnknownNodes(request.filter_nodes.clone()));
     }
     if request.request_ack && std::io::stderr().is_terminal() {
         print_error("No member received the query: check that the filters match a live member");
@@ -125,15 +118,13 @@ fn request(arguments: &Arguments) -> Result<QueryRequest> {
     let (name, payload) = name_and_payload(arguments, "A query")?;
     let relay_factor = arguments.number("relay-factor").unwrap_or_default();
     let Ok(relay_factor) = u8::try_from(relay_factor) else {
-        return fail(format!(
-            "Relay factor must be between 0 and 255; it is {relay_factor}"
-        ));
+        return fail(CommandError::RelayFactor(relay_factor));
     };
     let request_outcomes = arguments.is_on("outcomes");
     if let Some(problem) = widening_filter(&filter_tags) {
         // Serf accepts such filters, and existing scripts must keep working.
         if request_outcomes {
-            return fail(format!("Error: {problem}"));
+            return fail(problem);
         }
         print_error(&format!("Warning: {problem}"));
     }
@@ -150,18 +141,13 @@ fn request(arguments: &Arguments) -> Result<QueryRequest> {
 }
 
 /// Describes the first tag filter that does not narrow the query as its author probably expects.
-fn widening_filter(filters: &[(String, String)]) -> Option<String> {
+fn widening_filter(filters: &[(String, String)]) -> Option<FilterProblem> {
     let mut seen = BTreeSet::new();
     filters.iter().find_map(|(tag, regex)| {
-        let name = line(tag);
         if regex.is_empty() {
-            Some(format!(
-                "the filter for tag '{name}' is empty and matches every node; use ^$ to match nodes without the tag"
-            ))
+            Some(FilterProblem::Empty(tag.clone()))
         } else if !seen.insert(tag) {
-            Some(format!(
-                "only the last filter for tag '{name}' applies; combine them into one regular expression"
-            ))
+            Some(FilterProblem::Repeated(tag.clone()))
         } else {
             None
         }

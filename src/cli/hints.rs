@@ -1,89 +1,65 @@
 //! Hints that tell the user what to do after an error. A hint is printed on its own line, below the error.
 //!
-//! Hints for local errors are selected by the error's type. Errors from an agent are the exception: Serf's RPC protocol carries
-//! only a string, so [`for_agent_error`] has to match on the text.
+//! Hints are selected by the type of the error. For the error strings that agents send, that is their [`AgentErrorKind`].
 
 use std::io;
 
 use rustix::io::Errno;
 
 use crate::client::ClientError;
+use crate::model::AgentErrorKind;
 use crate::util::address::RpcAddr;
 
-/// Lowercase fragments of agent error strings, with their hints. The first match wins.
-const AGENT_ERRORS: &[(&str, &str)] = &[
-    (
-        "too many clients",
-        "close some connections, or raise the agent's rpc_max_clients",
-    ),
-    (
-        "queries are still open",
-        "send fewer concurrent queries (bench: -depth), or use more connections",
-    ),
-    (
-        "authentication required",
-        "set SERF_RPC_AUTH or -rpc-auth to the agent's rpc_auth",
-    ),
-    (
-        "invalid authentication token",
-        "set SERF_RPC_AUTH or -rpc-auth to the agent's rpc_auth; if the agent has none, leave both out",
-    ),
-    (
-        "unsupported command",
-        "the agent does not support this command; it may be an older version or a HashiCorp Serf agent",
-    ),
-    (
-        "not in an allowed network",
-        "add this node's network to gossip_allowed_cidrs on the agent that rejected it",
-    ),
-    (
-        "both nodes need the same encryption key",
-        "run `{program} keys -list` on a member to see the cluster's encryption keys",
-    ),
-    (
-        "failed to join",
-        "check that an agent is running there, that you specified its gossip address (port 7946, not the RPC port), that both \
-         nodes use the same encryption key, and that firewalls allow TCP and UDP",
-    ),
-    (
-        "failed to compile regex",
-        "use RE2 syntax, and quote the regular expression so that the shell does not expand it",
-    ),
-    (
-        "user event exceeds",
-        "send less data (for example, a URL instead of the content), or raise user_event_size_limit on every agent",
-    ),
-    (
-        "query exceeds",
-        "send less data (for example, a URL instead of the content), or raise the agent's query_size_limit",
-    ),
-    (
-        "unknown log level",
-        "valid log levels are trace, debug, info, warn and err",
-    ),
-    (
-        "illegal base64",
-        "a key must be 16, 24 or 32 bytes, encoded in base64; generate one with `{program} keygen`",
-    ),
-    (
-        "encryption not enabled",
-        "start every agent with -encrypt or -keyring-file; generate a key with `{program} keygen`",
-    ),
-    (
-        "primary key is not allowed",
-        "this is the primary key; switch to another key first with `{program} keys -use=KEY`",
-    ),
-    (
-        "not in the keyring",
-        "install the key on all members first with `{program} keys -install=KEY`",
-    ),
-];
-
-/// Returns the hint for an error string that an agent sent.
-pub(super) fn for_agent_error(text: &str) -> Option<&'static str> {
-    let text = text.to_lowercase();
-    let known = AGENT_ERRORS.iter().find(|(part, _)| text.contains(part));
-    known.map(|(_, hint)| *hint)
+/// Returns the hint for an error message that an agent sent.
+pub(super) fn for_agent_error(message: &str) -> Option<&'static str> {
+    Some(match AgentErrorKind::parse(message)? {
+        AgentErrorKind::HandshakeRequired => return None,
+        AgentErrorKind::TooManyClients => {
+            "close some connections, or raise the agent's rpc_max_clients"
+        }
+        AgentErrorKind::TooManyQueries => {
+            "send fewer concurrent queries (bench: -depth), or use more connections"
+        }
+        AgentErrorKind::AuthRequired => "set SERF_RPC_AUTH or -rpc-auth to the agent's rpc_auth",
+        AgentErrorKind::AuthInvalid => {
+            "set SERF_RPC_AUTH or -rpc-auth to the agent's rpc_auth; if the agent has none, leave both out"
+        }
+        AgentErrorKind::UnsupportedCommand => {
+            "the agent does not support this command; it may be an older version or a HashiCorp Serf agent"
+        }
+        AgentErrorKind::NetworkNotAllowed => {
+            "add this node's network to gossip_allowed_cidrs on the agent that rejected it"
+        }
+        AgentErrorKind::KeyMismatch => {
+            "run `{program} keys -list` on a member to see the cluster's encryption keys"
+        }
+        AgentErrorKind::JoinFailed => {
+            "check that an agent is running there, that you specified its gossip address (port 7946, not the RPC port), that both \
+             nodes use the same encryption key, and that firewalls allow TCP and UDP"
+        }
+        AgentErrorKind::InvalidRegex => {
+            "use RE2 syntax, and quote the regular expression so that the shell does not expand it"
+        }
+        AgentErrorKind::EventTooLarge => {
+            "send less data (for example, a URL instead of the content), or raise user_event_size_limit on every agent"
+        }
+        AgentErrorKind::QueryTooLarge => {
+            "send less data (for example, a URL instead of the content), or raise the agent's query_size_limit"
+        }
+        AgentErrorKind::UnknownLogLevel => "valid log levels are trace, debug, info, warn and err",
+        AgentErrorKind::InvalidBase64 => {
+            "a key must be 16, 24 or 32 bytes, encoded in base64; generate one with `{program} keygen`"
+        }
+        AgentErrorKind::EncryptionDisabled => {
+            "start every agent with -encrypt or -keyring-file; generate a key with `{program} keygen`"
+        }
+        AgentErrorKind::KeyIsPrimary => {
+            "this is the primary key; switch to another key first with `{program} keys -use=KEY`"
+        }
+        AgentErrorKind::KeyNotInstalled => {
+            "install the key on all members first with `{program} keys -install=KEY`"
+        }
+    })
 }
 
 /// Returns the hint for a failed RPC call.

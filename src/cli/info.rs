@@ -1,11 +1,12 @@
 //! `info`, `rtt`, `resolve` and `version`: what an agent, the cluster and this program tell about themselves.
 
 use super::arguments::Arguments;
+use super::error::{CommandError, UsageError};
 use super::output::{Format, print, to_json};
-use super::printable::{line, quoted};
+use super::printable::line;
 use super::rpc::{connect, own_name};
-use super::texts::{program, with_hint};
-use super::{CliError, Result, fail, wrong};
+use super::texts::program;
+use super::{Result, fail, wrong};
 use crate::client::Client;
 use crate::model::{Coordinate, VersionRange};
 
@@ -32,17 +33,14 @@ pub(super) fn rtt(arguments: &Arguments) -> Result {
     let (one, other) = match &nodes[..] {
         [one] => (one, None),
         [one, other] => (one, Some(other.clone())),
-        _ => return wrong("One or two node names must be specified"),
+        _ => return wrong(UsageError::RttArguments),
     };
     let mut client = connect(arguments)?;
     let other = other.map_or_else(|| own_name(&mut client), Ok)?;
     let here = coordinate(&mut client, one)?;
     let there = coordinate(&mut client, &other)?;
     let Some(distance) = here.distance_to(&there) else {
-        let (one, other) = (quoted(one), quoted(&other));
-        return fail(format!(
-            "The coordinates of {one} and {other} have different dimensions"
-        ));
+        return fail(CommandError::CoordinateDimensions(one.clone(), other));
     };
     let (one, other, ms) = (line(one), line(&other), distance.as_secs_f64() * 1000.0);
     print(&format!("Estimated {one} <-> {other} rtt: {ms:.3} ms"));
@@ -50,11 +48,34 @@ pub(super) fn rtt(arguments: &Arguments) -> Result {
 }
 
 fn coordinate(client: &mut Client, node: &str) -> Result<Coordinate> {
-    client.coordinate(node)?.ok_or_else(|| {
-        let text = format!("Could not find a coordinate for node {}", quoted(node));
-        let hint = "check the name with `{program} members`. A new node needs a few seconds to get a coordinate, and has none if disable_coordinates is set";
-        CliError::Failed(with_hint(&text, Some(hint)))
-    })
+    let coordinate = client.coordinate(node)?;
+    coordinate.ok_or_else(|| CommandError::NoCoordinate(node.to_owned()).into())
+}
+
+/// Why the agent's DNS server would not resolve a name.
+#[cfg(feature = "dns")]
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ResolveFailure {
+    #[error("The agent's DNS server is not enabled")]
+    Disabled,
+    #[error("The agent's DNS server only serves names that end in .{}", line(.domain))]
+    OutsideDomain { domain: String },
+    #[error("The name is ambiguous: several members have names that differ only in case")]
+    Ambiguous,
+    #[error("No live member has this name or tag")]
+    NoLiveMember,
+}
+
+#[cfg(feature = "dns")]
+impl ResolveFailure {
+    pub(super) const fn hint(&self) -> &'static str {
+        match self {
+            Self::Disabled => "start the agent with -dns-addr",
+            Self::OutsideDomain { .. } => "use NAME.node or VALUE.KEY.tag, followed by the domain",
+            Self::Ambiguous => "use one of the names above",
+            Self::NoLiveMember => "run `{program} members` to list names and tags",
+        }
+    }
 }
 
 #[cfg(feature = "dns")]
@@ -62,29 +83,20 @@ pub(super) fn resolve(arguments: &Arguments) -> Result {
     use crate::dns::name::{self, Place, QueryName};
     use crate::model::{Member, MemberStatus};
     let [name] = &arguments.text_words()[..] else {
-        return wrong("One name must be specified");
+        return wrong(UsageError::ResolveArguments);
     };
-    let failed = |text: &str, hint: &str| fail(with_hint(text, Some(hint)));
     let mut client = connect(arguments)?;
     let stats = client.stats()?;
     let stat = |section: &str, key: &str| stats.get(section)?.get(key);
     let Some(domain) = stat("process", "dns_domain") else {
-        return failed(
-            "The agent's DNS server is not enabled",
-            "start the agent with -dns-addr",
-        );
+        return fail(ResolveFailure::Disabled);
     };
     let name = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
     let local = stat("agent", "name").map_or("", |local| local);
     let Some(asked) = QueryName::parse(&name, domain, local) else {
-        let text = format!(
-            "The agent's DNS server only serves names that end in .{}",
-            line(domain)
-        );
-        return failed(
-            &text,
-            "use NAME.node or VALUE.KEY.tag, followed by the domain",
-        );
+        return fail(ResolveFailure::OutsideDomain {
+            domain: domain.clone(),
+        });
     };
     let members = client.members()?;
     let found = members
@@ -104,19 +116,13 @@ pub(super) fn resolve(arguments: &Arguments) -> Result {
         print(&line(&format!("{host}{domain}: {addr}, {port}{status}")));
     }
     if is_ambiguous {
-        return failed(
-            "The name is ambiguous: several members have names that differ only in case",
-            "use one of the names above",
-        );
+        return fail(ResolveFailure::Ambiguous);
     }
     let mut found = found.iter();
     if found.any(|member| member.status == MemberStatus::Alive) {
         return Ok(());
     }
-    failed(
-        "No live member has this name or tag",
-        "run `{program} members` to list names and tags",
-    )
+    fail(ResolveFailure::NoLiveMember)
 }
 
 /// Serf's version that this program reports when it is called `serf`. Scripts look for the line `Serf v` with

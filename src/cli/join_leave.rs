@@ -1,10 +1,10 @@
 //! `join`, `leave`, `force-leave` and `tags`: change what the cluster knows of its nodes.
 
 use super::arguments::Arguments;
-use super::hints::for_agent_error;
+use super::error::{CommandError, UsageError};
 use super::output::{print, print_error, wait_for};
 use super::rpc::{connect, missing};
-use super::texts::{program, with_hint};
+use super::texts::program;
 use super::{Result, fail, wrong};
 use crate::client::Client;
 use crate::model::MemberStatus;
@@ -13,18 +13,18 @@ use crate::util::printable::quoted;
 pub(super) fn join(arguments: &Arguments) -> Result {
     let addresses = arguments.text_words();
     if addresses.is_empty() {
-        return wrong("At least one address to join must be specified.");
+        return wrong(UsageError::JoinArguments);
     }
     let mut client = connect(arguments)?;
     let pending = client.begin_join(&addresses, arguments.is_on("replay"))?;
     let what = format!("Joining {} addresses", addresses.len());
     let joined = wait_for(&mut client, &pending, &what)?;
-    if let Some(error) = joined.error {
-        let text = format!("Error joining the cluster: {}", error.trim_end());
-        let some = format!("{} of {} responded", joined.count, addresses.len());
-        let hint =
-            for_agent_error(&error).map_or_else(|| some.clone(), |hint| format!("{some}; {hint}"));
-        return fail(with_hint(&text, Some(&hint)));
+    if let Some(message) = joined.error {
+        return fail(CommandError::Join {
+            message,
+            responded: joined.count,
+            addresses: addresses.len(),
+        });
     }
     let count = joined.count;
     print(&format!(
@@ -55,10 +55,7 @@ pub(super) fn leave(arguments: &Arguments) -> Result {
 pub(super) fn force_leave(arguments: &Arguments) -> Result {
     let nodes = arguments.text_words();
     let [node] = &nodes[..] else {
-        let count = nodes.len();
-        return wrong(format!(
-            "A node name must be specified to force leave. Expected one name, got {count}."
-        ));
+        return wrong(UsageError::ForceLeaveArguments(nodes.len()));
     };
     let (mut client, name) = (connect(arguments)?, quoted(node));
     let before = status(&mut client, node)?;
@@ -90,7 +87,7 @@ fn status(client: &mut Client, node: &str) -> Result<Option<MemberStatus>> {
 pub(super) fn change_tags(arguments: &Arguments) -> Result {
     let (set, delete) = (arguments.pairs("set")?, arguments.texts(&["delete"]));
     if set.is_empty() && delete.is_empty() {
-        return wrong("At least one of -set=KEY=VALUE and -delete=KEY must be given.");
+        return wrong(UsageError::TagsArguments);
     }
     let set: Vec<_> = set.iter().map(|(key, value)| (&**key, &**value)).collect();
     let delete: Vec<&str> = delete.iter().map(String::as_str).collect();

@@ -4,10 +4,9 @@ use base64::Engine as _;
 use rand::RngExt;
 
 use super::arguments::Arguments;
-use super::hints::for_agent_error;
+use super::error::{CommandError, UsageError};
 use super::output::{columns, print, print_error, some_names, wait_for};
 use super::rpc::{call_failed, connect};
-use super::texts::{fill, with_hint};
 use super::{CliError, Result, fail, wrong};
 use crate::client::Client;
 use crate::model::{KeyOperation, KeyReport, MemberStatus};
@@ -46,11 +45,9 @@ pub(super) fn run(arguments: &Arguments) -> Result {
         [operation] if !rotates => Some(operation),
         [] if rotates => None,
         [] => {
-            return wrong(
-                "One of -install=KEY, -use=KEY, -remove=KEY, -list and -rotate must be given.",
-            );
+            return wrong(UsageError::KeysArguments);
         }
-        _ => return fail("Only one of -install, -use, -remove, or -list allowed"),
+        _ => return fail(CommandError::SeveralKeyOperations),
     };
     let mut client = connect(arguments)?;
     let members = client.members()?;
@@ -62,9 +59,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     let (count, names) = with(&[MemberStatus::Failed]);
     let Some(operation) = operation else {
         if count > 0 {
-            return fail(fill(&format!(
-                "Error rotating keys: nothing was changed, because these members have failed and would be locked out: {names}. Wait for them to recover, or remove them with `{{program}} force-leave NODE`."
-            )));
+            return fail(CommandError::RotationWithFailedMembers { names });
         }
         rotate_keys(&mut client)?;
         // A service also leaves when it is stopped for a reboot, so these members may come back.
@@ -128,9 +123,11 @@ fn carry_out(client: &mut Client, operation: &KeyOperation) -> Result<KeyReport>
     if !rows.is_empty() {
         print_error(&columns(&rows));
     }
-    let mut said = report.messages.iter().map(|(_, text)| text.as_str());
-    let hint = for_agent_error(&error).or_else(|| said.find_map(for_agent_error));
-    fail(with_hint(&format!("\n{failed}: {error}"), hint))
+    fail(CommandError::KeyOperation {
+        context: failed,
+        message: error,
+        node_messages: report.messages,
+    })
 }
 
 /// Warns about members that lose key changes when they restart.
@@ -166,17 +163,12 @@ fn rotate_keys(client: &mut Client) -> Result {
         let is_used = !matches!(operation, KeyOperation::Install(_));
         let step = carry_out(client, &operation).and_then(|_| check(client, &new, is_used));
         report = match step {
-            Err(CliError::Failed(text)) => {
-                // Once some members use the new key, removing it from the rest would partition the cluster.
-                let back = if is_used {
-                    String::new()
-                } else {
-                    format!(" To roll back, run `{{program}} keys -remove={new}`")
-                };
-                return fail(fill(&format!(
-                    "{text}\nRotation stopped. All members can still communicate. To resume, run the remaining steps: `{{program}} keys \
-                     -install={new}`, then -use={new}, then -remove=KEY for each old key.{back}"
-                )));
+            Err(CliError::Failed(cause)) => {
+                return fail(CommandError::RotationStopped {
+                    cause: Box::new(cause),
+                    key: new,
+                    is_in_use: is_used,
+                });
             }
             step => step?,
         };
@@ -210,9 +202,7 @@ fn check(client: &mut Client, key: &str, in_use: bool) -> Result<KeyReport> {
     };
     if count < report.nodes {
         let nodes = report.nodes;
-        return fail(format!(
-            "\nError rotating keys: {count} of {nodes} members {verb} the new key"
-        ));
+        return fail(CommandError::RotationIncomplete { count, nodes, verb });
     }
     Ok(report)
 }

@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 
 use super::arguments::Arguments;
+use super::error::CommandError;
 use super::output::{
     Format, Progress, columns, is_read, print, print_after, print_error, to_json, to_json_line,
 };
 use super::rpc::{LOOK_UP, connect};
-use super::texts::fill;
 use super::{Result, fail};
 use crate::agent::config::format_duration;
 use crate::agent::handlers::format_tags;
@@ -208,12 +208,13 @@ fn wait(arguments: &Arguments, listing: &Listing<'_>, count: usize) -> Result<Ve
             found = members.len();
         }
         if is_over {
-            let after = format_duration(timeout);
             let advice = connected.as_mut().map(|it| advice_for_missing(it, count));
-            return fail(fill(&format!(
-                "Only {found} of {count} members after {after}{}",
-                advice.unwrap_or_default()
-            )));
+            return fail(CommandError::TooFewMembers {
+                found,
+                expected: count,
+                timeout,
+                advice: advice.unwrap_or_default(),
+            });
         }
         progress.show(&format!("{found} of {count} members"));
         std::thread::sleep(LOOK_UP.min(timeout.saturating_sub(start.elapsed())));

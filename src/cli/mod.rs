@@ -13,6 +13,7 @@ mod arguments;
 #[cfg(feature = "bench")]
 mod bench;
 mod completions;
+mod error;
 mod events;
 mod hints;
 mod info;
@@ -38,44 +39,24 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use self::arguments::{Arguments, Parsed};
+use self::error::{CliError, CommandError, UsageError};
 use self::output::{print, print_error};
 use self::spec::COMMANDS;
 use self::texts::fill;
 use crate::agent::config::similar;
-use crate::client::ClientError;
 use crate::util::printable;
 
 /// Serf's exit code for an unknown command.
 const UNKNOWN_COMMAND: u8 = 127;
 
-/// A command failure. The exit code is 1 unless the variant specifies another.
-#[derive(Debug, thiserror::Error)]
-enum CliError {
-    /// Invalid arguments. The command's usage line is printed before the message.
-    #[error("{0}")]
-    Usage(String),
-    /// Any other failure, with a message for the user.
-    #[error("{0}")]
-    Failed(String),
-    /// An RPC call failed.
-    #[error(transparent)]
-    Client(#[from] ClientError),
-    /// The failure has already been printed.
-    #[error("")]
-    Said,
-    /// The command succeeded, but reports its result to scripts through this exit code.
-    #[error("")]
-    Code(u8),
-}
-
 /// Returns a usage error.
-fn wrong<T>(text: impl Into<String>) -> Result<T> {
-    Err(CliError::Usage(text.into()))
+fn wrong<T>(error: impl Into<UsageError>) -> Result<T> {
+    Err(CliError::Usage(error.into()))
 }
 
-/// Returns a general failure.
-fn fail<T>(text: impl Into<String>) -> Result<T> {
-    Err(CliError::Failed(text.into()))
+/// Returns a command failure.
+fn fail<T>(failure: impl Into<CommandError>) -> Result<T> {
+    Err(CliError::Failed(failure.into()))
 }
 
 type Result<T = (), E = CliError> = std::result::Result<T, E>;
@@ -246,11 +227,15 @@ fn run_command(command: &'static CommandSpec, arguments: &[OsString]) -> ExitCod
     };
     match result {
         Ok(()) => return ExitCode::SUCCESS,
-        Err(CliError::Usage(text)) => {
-            print_error(&format!("{}\n{}", spec::usage(command), fill(&text)));
+        Err(CliError::Usage(error)) => {
+            print_error(&format!(
+                "{}\n{}",
+                spec::usage(command),
+                fill(&error.to_string())
+            ));
         }
-        Err(CliError::Failed(text)) => print_error(&text),
-        Err(CliError::Client(error)) => print_error(&rpc::call_failed(what)(error).to_string()),
+        Err(CliError::Failed(failure)) => print_error(&failure.render()),
+        Err(CliError::Client(error)) => print_error(&rpc::call_failed(what)(error).render()),
         Err(CliError::Said) => {}
         Err(CliError::Code(code)) => return ExitCode::from(code),
     }

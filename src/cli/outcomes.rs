@@ -5,7 +5,8 @@
 
 use std::ops::ControlFlow;
 
-use super::output::{Format, Progress, print, some_names, to_json};
+use super::error::CommandError;
+use super::output::{Format, Progress, print, to_json};
 use super::rpc::{QueryReplies, ask, call_failed};
 use super::{CliError, Result, fail, printable};
 use crate::client::{Client, QueryReply};
@@ -65,27 +66,22 @@ fn check_agent(client: &mut Client) -> Result {
     if stats.contains_key("gossip") {
         return Ok(());
     }
-    fail(
-        "Error: -outcomes requires a serfling agent, but this is a Serf agent. The query was not sent.\n\
-         Hint: point -rpc-addr at a serfling agent in the same cluster",
-    )
+    fail(CommandError::OutcomesUnsupported)
 }
 
 /// Succeeds only if every target is known to have succeeded.
 fn verdict(answers: &QueryReplies) -> Result {
     if answers.targets.is_empty() {
-        return fail("Error: the query was sent, but the agent did not report its targets");
+        return fail(CommandError::MissingTargets);
     }
     // The agent drops records for a client that reads too slowly.
-    let missing = answers.targets.iter().map(String::as_str);
-    let missing: Vec<&str> = missing
+    let missing = answers.targets.iter();
+    let missing: Vec<String> = missing
         .filter(|node| !answers.outcomes.contains_key(*node))
+        .cloned()
         .collect();
     if !missing.is_empty() {
-        let names = some_names(missing.into_iter());
-        return fail(format!(
-            "Error: the query was sent, but the agent reported no outcome for {names}"
-        ));
+        return fail(CommandError::MissingOutcomes(missing));
     }
     let mut outcomes = answers.outcomes.values();
     if outcomes.all(|outcome| outcome.status == OutcomeStatus::Ok) {
@@ -145,10 +141,16 @@ mod tests {
     #[test]
     fn target_without_an_outcome_is_an_error() {
         let mut answers = QueryReplies::default();
-        assert!(matches!(verdict(&answers), Err(CliError::Failed(_))));
+        assert!(matches!(
+            verdict(&answers),
+            Err(CliError::Failed(CommandError::MissingTargets))
+        ));
         answers.targets = vec!["n1".into(), "n2".into()];
         answers.outcomes.insert("n1".into(), QueryOutcome::ok());
-        assert!(matches!(verdict(&answers), Err(CliError::Failed(_))));
+        assert!(matches!(
+            verdict(&answers),
+            Err(CliError::Failed(CommandError::MissingOutcomes(_)))
+        ));
         answers.outcomes.insert("n2".into(), QueryOutcome::ok());
         assert!(verdict(&answers).is_ok());
     }

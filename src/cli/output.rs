@@ -12,7 +12,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::Serialize;
 
 use super::arguments::Arguments;
-use super::texts::failed;
+use super::error::CommandError;
 use super::{Result, fail, printable};
 use crate::client::{Client, ClientError, Pending};
 use crate::util::lossless;
@@ -76,10 +76,7 @@ impl Format {
         match arguments.given("format") {
             None | Some("text") => Ok(Self::Text),
             Some("json") => Ok(Self::Json),
-            Some(other) => fail(format!(
-                "Encoding error: Invalid output format {}: use -format=text or -format=json",
-                printable::quoted(other)
-            )),
+            Some(other) => fail(CommandError::OutputFormat(other.to_owned())),
         }
     }
 }
@@ -88,14 +85,14 @@ impl Format {
 pub(super) fn to_json(value: &impl Serialize) -> Result<String> {
     let json = serde_json::to_string_pretty(value);
     json.map(|json| escaped(&json))
-        .map_err(failed("Encoding error"))
+        .map_err(|error| CommandError::Json(error).into())
 }
 
 /// JSON on one line.
 pub(super) fn to_json_line(value: &impl Serialize) -> Result<String> {
     let json = serde_json::to_string(value);
     json.map(|json| escaped(&json))
-        .map_err(failed("Encoding error"))
+        .map_err(|error| CommandError::Json(error).into())
 }
 
 /// Escapes the characters that Go escapes for HTML, and those that JSON allows but a terminal would obey. Outside of

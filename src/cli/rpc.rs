@@ -12,8 +12,8 @@ use std::time::Duration;
 use signal_hook::consts::SIGINT;
 
 use super::arguments::Arguments;
-use super::texts::{failed, with_hint};
-use super::{CliError, Result, fail, hints, wrong};
+use super::error::{CommandError, UsageError};
+use super::{Result, fail, wrong};
 use crate::client::{Client, ClientError, Options, QueryReply};
 use crate::model::{QueryOutcome, QueryRequest};
 use crate::util::lossless;
@@ -30,15 +30,14 @@ pub(super) fn options(arguments: &Arguments) -> Result<Options> {
     let key = Secret::from(key.unwrap_or_default());
     match address.parse() {
         Ok(address) => Ok(Options::new(address).auth_key(key.as_str())),
-        Err(error) => fail(format!(
-            "Error connecting to Serf agent: invalid -rpc-addr or SERF_RPC_ADDR: {error}"
-        )),
+        Err(error) => fail(CommandError::RpcAddress(error)),
     }
 }
 
 /// Connects to the agent that the flags or the environment select.
 pub(super) fn connect(arguments: &Arguments) -> Result<Client> {
-    Client::connect(&options(arguments)?).map_err(call_failed("Error connecting to Serf agent"))
+    let client = Client::connect(&options(arguments)?);
+    Ok(client.map_err(call_failed("Error connecting to Serf agent"))?)
 }
 
 /// The nodes that were here before the agent started, and have not come back.
@@ -58,9 +57,7 @@ pub(super) fn own_name(client: &mut Client) -> Result<String> {
         .stats()
         .map_err(call_failed("Error querying agent"))?;
     let name = stats.get("agent").and_then(|agent| agent.get("name"));
-    let unknown = "Error querying agent: the response does not include the node name";
-    name.cloned()
-        .ok_or_else(|| CliError::Failed(unknown.to_owned()))
+    Ok(name.cloned().ok_or(CommandError::MissingNodeName)?)
 }
 
 /// The name, and the payload if there is one. Both may contain any bytes.
@@ -69,22 +66,18 @@ pub(super) fn own_name(client: &mut Client) -> Result<String> {
 /// That is rejected, unless `--` marks the payload as intended.
 pub(super) fn name_and_payload(
     arguments: &Arguments,
-    what: &str,
+    what: &'static str,
 ) -> Result<(String, Option<Vec<u8>>)> {
     let (name, payload) = match &arguments.words[..] {
-        [] => return wrong(format!("{what} name must be specified.")),
+        [] => return wrong(UsageError::MissingName(what)),
         [name] => (name, None),
         [name, separator, payload] if separator == "--" => (name, Some(payload)),
         [_, flag, ..] | [_, _, flag, ..] if !arguments.has_separator && is_targeting_flag(flag) => {
-            return wrong(format!(
-                "{flag:?} follows the name, so it is not read as a flag, and every node would receive it. Flags go before the name, and only queries have filters. To send it as the payload, put -- before it."
-            ));
+            return wrong(UsageError::FlagAfterName(flag.clone()));
         }
         [name, payload] => (name, Some(payload)),
         _ => {
-            return wrong(
-                "Too many command line arguments. Only a name and payload must be specified. Quote a payload that contains spaces.",
-            );
+            return wrong(UsageError::SeveralPayloads);
         }
     };
     let name = lossless::from_bytes(name.as_bytes()).into_owned();
@@ -116,7 +109,7 @@ pub(super) fn watch_signals(signals: &[i32]) -> Result<Arc<AtomicBool>> {
     let arrived = Arc::new(AtomicBool::new(false));
     for signal in signals {
         signal_hook::flag::register(*signal, Arc::clone(&arrived))
-            .map_err(failed("Error watching for signals"))?;
+            .map_err(CommandError::Signals)?;
     }
     Ok(arrived)
 }
@@ -173,9 +166,7 @@ impl QueryReplies {
         if self.bytes <= BYTES_MAX {
             return Ok(());
         }
-        fail(format!(
-            "Error: the agent sent more than {BYTES_MAX} bytes of answers: ask fewer nodes"
-        ))
+        fail(CommandError::RepliesTooLarge { limit: BYTES_MAX })
     }
 }
 
@@ -196,14 +187,14 @@ pub(super) fn ask(
         }
         reply = client.next(&replies, Some(LOOK_UP))?;
     }
-    fail("Interrupted")
+    fail(CommandError::Interrupted)
 }
 
 /// Turns an error of a call to the agent into one of the command: `what` failed, with a hint.
-pub(super) fn call_failed(what: &str) -> impl Fn(ClientError) -> CliError {
-    move |error| {
-        let text = format!("{what}: {error}");
-        CliError::Failed(with_hint(text.trim_end(), hints::for_client_error(&error)))
+pub(super) fn call_failed(what: &str) -> impl Fn(ClientError) -> CommandError {
+    move |source| CommandError::Rpc {
+        context: what.to_owned(),
+        source,
     }
 }
 
@@ -240,9 +231,7 @@ mod tests {
                 "-rpc-auth",
             ),
         ] {
-            let CliError::Failed(text) = call_failed("Error")(error) else {
-                panic!("not of usage")
-            };
+            let text = call_failed("Error")(error).render();
             let (first, hint) = text.split_once("\nHint: ").unwrap();
             assert!(first.starts_with("Error: "), "{text}");
             assert!(hint.contains(part), "{text}");
@@ -254,9 +243,7 @@ mod tests {
         // The second is about a file of the agent, and says nothing about the connection.
         for said in ["so", "/etc/tags: No such file or directory"] {
             let error = ClientError::Agent(said.to_owned());
-            let CliError::Failed(text) = call_failed("Error")(error) else {
-                panic!("not of usage")
-            };
+            let text = call_failed("Error")(error).render();
             assert_eq!(text, format!("Error: {said}"));
         }
     }

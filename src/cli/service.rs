@@ -10,8 +10,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::arguments::{Arguments, Parsed};
-use super::output::print;
-use super::{CliError, Result, fail};
+use super::error::CommandError;
+use super::output::{print, print_error};
+use super::{CliError, Result};
 
 /// Units in this folder are gone after a reboot. It exists while systemd runs.
 const RUNTIME_UNITS: &str = "/run/systemd/system";
@@ -109,9 +110,7 @@ impl Copy {
                 .args(["start", &self.name])
                 .output()
         });
-        let started = started.map_err(|error| {
-            CliError::Failed(format!("Error checking as the serfling service: {error}"))
-        })?;
+        let started = started.map_err(CommandError::ServiceCheck)?;
         let [out, errors] = [out, errors].map(|path| fs::read_to_string(path).unwrap_or_default());
         let (out, errors) = (out.trim_end(), errors.trim_end());
         print("Checked with the user and permissions of the serfling service:");
@@ -123,11 +122,12 @@ impl Copy {
         }
         // Without a word from the check, systemd could not start it, nor can it start the agent.
         let reason = String::from_utf8_lossy(&started.stderr);
-        fail(if errors.is_empty() {
+        print_error(if errors.is_empty() {
             reason.trim_end()
         } else {
             errors
-        })
+        });
+        Err(CliError::Said)
     }
 }
 

@@ -5,7 +5,6 @@
 use std::ffi::OsStr;
 use std::path::Path;
 
-use super::CliError;
 use crate::agent::config::similar;
 
 /// Returns the name that the binary was invoked as: `serf` or `serfling`.
@@ -24,11 +23,6 @@ fn program_of(called: &OsStr) -> &'static str {
 /// Replaces `{program}` with the binary name.
 pub(super) fn fill(text: &str) -> String {
     text.replace("{program}", program())
-}
-
-/// Returns a function that converts an error into a command failure prefixed with `what`.
-pub(super) fn failed<E: std::fmt::Display>(what: &str) -> impl Fn(E) -> CliError {
-    move |error| CliError::Failed(format!("{what}: {error}"))
 }
 
 /// Appends the hint, if any, on a new line.

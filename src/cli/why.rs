@@ -18,16 +18,16 @@ use jiff::ZonedDateTime;
 use self::diagnosis::{Diagnosis, format_summary};
 use self::port_check::{PortState, check_ports};
 use super::arguments::Arguments;
+use super::error::{CommandError, UsageError};
 use super::output::{Format, Progress, print, some_names, to_json};
 use super::rpc::{ask, call_failed, connect, missing, options};
-use super::texts::{did_you_mean, with_hint};
+use super::texts::did_you_mean;
 use super::{CliError, Result, fail, wrong};
 use crate::agent::config::similar;
 use crate::client::{Client, ClientError, QueryReply};
 use crate::gossip::diagnostics::journal::Observation;
 use crate::gossip::diagnostics::rejections::Reason;
 use crate::model::{Member, MemberStatus, QueryRequest};
-use crate::util::printable::quoted;
 use crate::why::{self, Failures, PING_QUERY, Report};
 
 /// How long to wait for responses once all members have acknowledged the query.
@@ -44,7 +44,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     let is_down = match &names[..] {
         [] => diagnose_cluster(&mut client, &members, is_agent_local, format)?,
         [name] => diagnose_member(&mut client, name, &members, is_agent_local, format)?,
-        _ => return wrong("Specify one node name, or none to diagnose the whole cluster."),
+        _ => return wrong(UsageError::WhyArguments),
     };
     if is_down {
         return Err(CliError::Code(2));
@@ -255,9 +255,8 @@ fn query_members(
         ControlFlow::Continue(())
     });
     let replies = replies.map_err(|error| match error {
-        CliError::Client(ClientError::Agent(message)) => {
-            let hint = "this command requires a serfling agent; use -rpc-addr to connect to one";
-            CliError::Failed(with_hint(&format!("Error: {message}"), Some(hint)))
+        CliError::Client(error @ ClientError::Agent(_)) => {
+            CommandError::WhyUnsupported(error).into()
         }
         error => error,
     })?;
@@ -298,8 +297,8 @@ fn unknown_member_error(client: &mut Client, name: &str, members: &[Member]) -> 
         let sources = some_names(sources.iter().map(String::as_str));
         format!("the node may be one of those that the agent is rejecting: {sources}")
     };
-    let message = format!("Error: no member has any record of {}", quoted(name));
-    fail(with_hint(&message, Some(&hint)))
+    let name = name.to_owned();
+    fail(CommandError::NoRecord { name, hint })
 }
 
 /// Describes a `stats` key of the form `ADDRESS TRANSPORT REASON`, if the reason is a configuration mismatch.

@@ -10,6 +10,7 @@ use serde::Serialize;
 
 use super::socket::Socket;
 use super::{Client, ClientError, Options, Result, decode};
+use crate::model::AgentErrorKind;
 use crate::util::msgpack::frame::Scanner;
 use crate::wire::rpc::{Command, ResponseHeader, push_request};
 
@@ -27,12 +28,15 @@ const READ_BYTES: usize = 64 * 1024;
 const READ_WAIT_MIN: Duration = Duration::from_millis(1);
 /// How long a call may keep reading after its deadline to drain data that has already arrived.
 const GRACE: Duration = Duration::from_secs(1);
-/// Error responses that never have a body, regardless of the command.
-pub(crate) const ERRORS_WITHOUT_BODY: [&str; 3] = [
-    "Authentication required",
-    "Handshake required",
-    "Unsupported command",
-];
+
+/// Whether the response with this error never has a body, regardless of the command.
+pub(crate) fn is_error_without_body(error: &str) -> bool {
+    use AgentErrorKind::{AuthRequired, HandshakeRequired, UnsupportedCommand};
+    matches!(
+        AgentErrorKind::parse(error),
+        Some(AuthRequired | HandshakeRequired | UnsupportedCommand)
+    )
+}
 
 /// Returns the start of the first line if `bytes` looks like a banner or error from a text protocol such as HTTP or SSH.
 fn first_line(bytes: &[u8]) -> Option<&str> {
@@ -197,8 +201,7 @@ impl Client {
         let has_body = request
             .and_then(|request| request.unanswered)
             .is_none_or(|command| {
-                let is_bare = |error: &str| ERRORS_WITHOUT_BODY.contains(&error);
-                command.response_has_body() && !error.as_deref().is_some_and(is_bare)
+                command.response_has_body() && !error.as_deref().is_some_and(is_error_without_body)
             });
         if has_body {
             let Some(frame) = self.take_frame()? else {

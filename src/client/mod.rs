@@ -64,7 +64,7 @@ use std::time::{Duration, Instant};
 use serde::Deserialize;
 
 #[cfg(feature = "bench")]
-pub(crate) use self::connection::ERRORS_WITHOUT_BODY;
+pub(crate) use self::connection::is_error_without_body;
 use self::connection::{Message, Open};
 #[cfg(feature = "bench")]
 pub(crate) use self::socket::Socket as AgentSocket;
@@ -133,7 +133,7 @@ pub enum ClientError {
     /// An I/O error occurred on the connection.
     #[error("lost the connection to the agent: {0}")]
     Io(std::io::Error),
-    /// The agent responded with this error message.
+    /// The agent responded with this error message, which [`AgentErrorKind`](crate::model::AgentErrorKind) classifies.
     #[error("{0}")]
     Agent(String),
     /// The agent sent data that violates the RPC protocol.

@@ -1,5 +1,6 @@
 //! Configuration of a gossip node.
 
+use std::error::Error;
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -8,6 +9,7 @@ use super::codec::envelope::EnvelopeConfig;
 use super::codec::message::{META_BYTES_MAX, NAME_BYTES_MAX};
 use super::codec::packet::PACKET_BYTES_RANGE;
 use super::timing::Timing;
+use crate::model::agent_error::NETWORK_NOT_ALLOWED;
 use crate::model::{
     Cidr, InvalidField, MemoryBudget, NodeInfo, NodeInfoInterner, check_address, check_name,
     check_room, check_within,
@@ -90,8 +92,19 @@ pub trait MergeDelegate: fmt::Debug + Send + Sync {
     /// rejected, the whole state is discarded, and an outbound join fails with the returned reason.
     ///
     /// # Errors
-    /// Returns a human-readable reason to reject the node. The new node or the change is ignored until a later call accepts it.
-    fn notify_merge(&self, node: &NodeInfo) -> Result<(), String>;
+    /// Returns the reason to reject the node. The new node or the change is ignored until a later call accepts it.
+    fn notify_merge(&self, node: &NodeInfo) -> Result<(), Box<dyn Error + Send + Sync>>;
+}
+
+/// Why admission control rejected a node.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum AdmissionError {
+    /// The address is outside the allowed networks.
+    #[error("{0} {NETWORK_NOT_ALLOWED}")]
+    NetworkNotAllowed(IpAddr),
+    /// The merge delegate rejected the node with this message.
+    #[error("{0}")]
+    Delegate(String),
 }
 
 /// Admission control: a member must be in an allowed network and be accepted by the merge delegate.
@@ -109,25 +122,23 @@ pub(crate) struct Admission {
 }
 
 impl Admission {
-    /// Checks that an address is in an allowed network. The error is human-readable.
-    pub(crate) fn check_ip(&self, ip: IpAddr) -> Result<(), String> {
+    /// Checks that an address is in an allowed network.
+    pub(crate) fn check_ip(&self, ip: IpAddr) -> Result<(), AdmissionError> {
         check_allowed(&self.allowed_cidrs, ip)
     }
 
     /// Consults the merge delegate about a node.
-    pub(crate) fn check_node(&self, node: &NodeInfo) -> Result<(), String> {
+    pub(crate) fn check_node(&self, node: &NodeInfo) -> Result<(), AdmissionError> {
         let delegate = self.merge_delegate.as_ref();
-        delegate.map_or(Ok(()), |delegate| delegate.notify_merge(node))
+        let verdict = delegate.map_or(Ok(()), |delegate| delegate.notify_merge(node));
+        verdict.map_err(|error| AdmissionError::Delegate(error.to_string()))
     }
 }
 
 /// Checks that an address is in one of the networks, if there are any.
-pub(crate) fn check_allowed(cidrs: &[Cidr], ip: IpAddr) -> Result<(), String> {
+pub(crate) fn check_allowed(cidrs: &[Cidr], ip: IpAddr) -> Result<(), AdmissionError> {
     if cidrs.is_empty() || cidrs.iter().any(|cidr| cidr.contains(ip)) {
         return Ok(());
     }
-    Err(format!(
-        "{} is not in an allowed network",
-        ip.to_canonical()
-    ))
+    Err(AdmissionError::NetworkNotAllowed(ip.to_canonical()))
 }

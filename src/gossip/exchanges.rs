@@ -13,6 +13,7 @@ use super::diagnostics::journal::{Observation, TcpOutcome};
 use super::diagnostics::rejections::Reason;
 use super::{Gossip, GossipEvent, RequestEvent, StatePeer};
 use crate::model::StreamId;
+use crate::model::agent_error::KEY_MISMATCH;
 
 impl Gossip {
     /// Handles the message that a stream has delivered.
@@ -120,9 +121,7 @@ impl Gossip {
                     self.paths.handle_stream(name, to, false);
                 }
                 if reason == Reason::Decrypt {
-                    let advice =
-                        "both nodes need the same encryption key (-encrypt or -keyring-file)";
-                    self.exchange_failed(exchange, &format!("{error}: {advice}"));
+                    self.exchange_failed(exchange, &format!("{error}: {KEY_MISMATCH}"));
                 } else {
                     self.exchange_failed(exchange, &error);
                 }
@@ -159,10 +158,7 @@ impl Gossip {
     pub(super) fn exchange_failed(&mut self, exchange: Exchange, error: &str) {
         let (cx, members) = (&mut self.cx, &self.members);
         match exchange {
-            Exchange::Join(attempt) => {
-                let result = Err(error);
-                self.joins.handle_dialled(cx, members, attempt, result);
-            }
+            Exchange::Join(attempt) => self.joins.handle_dial_failed(cx, members, attempt, &error),
             Exchange::First { .. } => self.push_pulls.handle_first_contact(),
             Exchange::Periodic(node) => {
                 error!("memberlist: Push/Pull with {node} failed: {error}");

@@ -2,6 +2,7 @@
 //!
 //! These types are plain data, and their behavior depends on neither the clock nor I/O.
 
+pub(crate) mod agent_error;
 mod changes;
 mod event;
 mod figures;
@@ -17,6 +18,7 @@ mod validation;
 #[cfg(any(feature = "reactor", feature = "serf"))]
 mod wrong_port;
 
+pub use agent_error::AgentErrorKind;
 pub use changes::LastLook;
 pub use event::{
     Event, EventFilter, InvalidFilter, MemberEvent, MemberEventKind, QueryEvent, QueryId,
@@ -33,7 +35,8 @@ pub use member::{
 };
 pub use memory::MemoryBudget;
 pub use network::{
-    Cidr, InvalidAddress, InvalidCidr, JoinAddress, NetworkCommand, NetworkEvent, StreamId,
+    Cidr, InvalidAddress, InvalidCidr, JoinAddress, NetworkCommand, NetworkEvent, ResolveError,
+    StreamId,
 };
 pub use operation::{
     ClusterError, JoinFailures, KeyOperation, KeyReport, Operation, OperationId, Outcome,

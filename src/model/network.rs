@@ -101,8 +101,8 @@ pub enum NetworkEvent<'a> {
     Resolved {
         /// The ID from the request.
         request: u64,
-        /// All resolved addresses, or an error message.
-        result: Result<Vec<IpAddr>, String>,
+        /// All resolved addresses, of which there is at least one.
+        result: Result<Vec<IpAddr>, ResolveError>,
     },
     /// An outbound connection was refused because nothing is listening at the destination. This is the stream's final event.
     Refused {
@@ -137,6 +137,26 @@ pub enum NetworkEvent<'a> {
     },
     /// The task of the last [`NetworkCommand::Compute`] has completed.
     Computed(TaskOutput),
+}
+
+/// Why a hostname lookup failed. The messages follow Go's, as in Serf.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ResolveError {
+    /// This hostname has no addresses.
+    #[error("lookup {0}: no such host")]
+    NoSuchHost(String),
+    /// The system's resolver failed.
+    #[error("lookup {host}: {message}")]
+    System {
+        /// The hostname.
+        host: String,
+        /// The resolver's error message.
+        message: String,
+    },
+    /// The resolver did not respond in time.
+    #[error("i/o timeout")]
+    TimedOut,
 }
 
 // Networks in CIDR notation.

@@ -3,6 +3,10 @@
 use std::fmt;
 use std::time::Duration;
 
+use super::agent_error::{
+    ENCODED_EVENT_TOO_LARGE, EVENT_TOO_LARGE, INVALID_BASE64, LIST_MARKER, QUERY_TOO_LARGE,
+    TOO_MANY_QUERIES,
+};
 use super::tags::Tags;
 
 /// Identifies an in-progress operation.
@@ -143,7 +147,7 @@ impl fmt::Display for JoinFailures {
             if count == 1 { "error" } else { "errors" }
         )?;
         for failure in &self.0 {
-            writeln!(f, "\t* {failure}")?;
+            writeln!(f, "{LIST_MARKER}{failure}")?;
         }
         writeln!(f)
     }
@@ -157,10 +161,10 @@ impl std::error::Error for JoinFailures {}
 #[non_exhaustive]
 pub enum ClusterError {
     /// The combined size of the event's name and payload exceeds the limit.
-    #[error("user event exceeds configured limit of {0} bytes before encoding")]
+    #[error("{EVENT_TOO_LARGE} configured limit of {0} bytes before encoding")]
     EventTooLarge(usize),
     /// The encoded event exceeds the limit.
-    #[error("encoded user event exceeds configured limit of {0} bytes after encoding")]
+    #[error("{ENCODED_EVENT_TOO_LARGE} configured limit of {0} bytes after encoding")]
     EncodedEventTooLarge(usize),
     /// Names with this prefix are reserved for internal queries.
     #[error("Queries cannot contain the '_serf_' prefix")]
@@ -178,7 +182,7 @@ pub enum ClusterError {
     #[error("this cluster does not report query outcomes")]
     OutcomesNotSupported,
     /// The encoded query exceeds the limit.
-    #[error("query exceeds limit of {0} bytes")]
+    #[error("{QUERY_TOO_LARGE} limit of {0} bytes")]
     QueryTooLarge(usize),
     /// This node is sending events as fast as its rate limits allow.
     #[error("event rate limit reached: try again shortly")]
@@ -193,7 +197,7 @@ pub enum ClusterError {
     #[error("query rate limit reached: try again shortly")]
     QueryRateExceeded,
     /// This node has too many outstanding queries.
-    #[error("{0} queries are still open; wait for some to complete, or use a shorter timeout")]
+    #[error("{0} {TOO_MANY_QUERIES}")]
     TooManyQueries(usize),
     /// No query with this ID is awaiting a response.
     #[error("No pending queries matching ID")]
@@ -214,7 +218,7 @@ pub enum ClusterError {
     #[error("Error writing tags file: {0}")]
     TagsNotWritten(String),
     /// The key is not valid base64.
-    #[error("illegal base64 data at input byte {0}")]
+    #[error("{INVALID_BASE64} at input byte {0}")]
     InvalidBase64(usize),
     /// The key operation failed on some nodes.
     #[error("{failed}/{nodes} nodes reported failure")]

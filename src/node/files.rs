@@ -102,7 +102,7 @@ impl Files {
         (file, result): (Option<SnapshotFile>, io::Result<()>),
     ) {
         self.snapshot = file.or_else(|| self.snapshot.take());
-        serf.file_written(now, result.map_err(|error| error.to_string()));
+        serf.file_written(now, result);
     }
 }
 

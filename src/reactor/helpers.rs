@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 
 use mio::Waker;
 
+use crate::model::ResolveError;
+
 /// A blocking job. If no thread can be spawned, the job is called on the event loop with the spawn error, and must not
 /// wait for I/O.
 type Job<T> = Box<dyn FnOnce(io::Result<()>) -> T + Send>;
@@ -134,7 +136,7 @@ fn run_on_thread(name: &str, job: Job<()>) {
 }
 
 /// Resolves hostnames. Each result is tagged with its request ID.
-pub(crate) type Resolver = Helpers<(u64, Result<Vec<IpAddr>, String>)>;
+pub(crate) type Resolver = Helpers<(u64, Result<Vec<IpAddr>, ResolveError>)>;
 
 /// Maximum number of concurrent lookups.
 const LOOKUPS_MAX: usize = 4;
@@ -153,12 +155,15 @@ impl Resolver {
                     let mut addresses: Vec<IpAddr> = found.map(|address| address.ip()).collect();
                     addresses.dedup();
                     if addresses.is_empty() {
-                        Err(format!("lookup {host}: no such host"))
+                        Err(ResolveError::NoSuchHost(host))
                     } else {
                         Ok(addresses)
                     }
                 }
-                Err(error) => Err(format!("lookup {host}: {error}")),
+                Err(error) => Err(ResolveError::System {
+                    host,
+                    message: error.to_string(),
+                }),
             };
             (request, result)
         });

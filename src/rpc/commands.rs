@@ -13,6 +13,9 @@ use super::Rpc;
 use super::requests::{Progress, decode, is_long};
 use crate::cluster::Cluster;
 use crate::model;
+use crate::model::agent_error::{
+    AUTH_INVALID, AUTH_REQUIRED, HANDSHAKE_REQUIRED, UNKNOWN_LOG_LEVEL, UNSUPPORTED_COMMAND,
+};
 use crate::model::{
     ClusterError, EventFilter, KeyOperation, KeyReport, Operation, Outcome, StatValue,
 };
@@ -28,7 +31,6 @@ use crate::wire::rpc::{
     RespondRequest, StopRequest, StreamRequest, TagsRequest, Text, push,
 };
 
-const AUTH_INVALID: &str = "Invalid authentication token";
 const OUTCOMES_NEED_EXTENDED: &str = "Outcomes requires Extended: true in the handshake";
 /// Typical size of a `stats` response, in bytes.
 const STATS_BYTES: usize = 4096;
@@ -52,21 +54,21 @@ impl Rpc {
         let command = Command::from_name(&header.command);
         match session.access {
             Access::AwaitHandshake if command != Some(Command::Handshake) => {
-                return Self::end_with(sessions, asker, "Handshake required");
+                return Self::end_with(sessions, asker, HANDSHAKE_REQUIRED);
             }
             Access::AwaitAuth if !matches!(command, Some(Command::Auth | Command::Handshake)) => {
                 warn!(client = id.number(); "agent.ipc: Client sending commands before auth: {peer}");
                 if command.is_some_and(Command::request_has_body) {
                     session.expect = Expect::SkippedBody;
                 }
-                return Self::answer(sessions, asker, Err("Authentication required"));
+                return Self::answer(sessions, asker, Err(AUTH_REQUIRED));
             }
             Access::AwaitHandshake | Access::AwaitAuth | Access::Granted => {}
         }
         let Some(command) = command else {
             let name = &*header.command;
             warn!(client = id.number(); "agent.ipc: Closing client {peer}: command '{name}' not recognized");
-            return Self::end_with(sessions, asker, "Unsupported command");
+            return Self::end_with(sessions, asker, UNSUPPORTED_COMMAND);
         };
         if command.request_has_body() {
             session.expect = Expect::Body { command, seq };
@@ -273,7 +275,7 @@ impl Rpc {
             return Self::answer(
                 sessions,
                 asker,
-                Err(format_args!("Unknown log level: {level}")),
+                Err(format_args!("{UNKNOWN_LOG_LEVEL}: {level}")),
             );
         };
         if self.monitors.seq_of(asker.session).is_some() {

@@ -3,6 +3,7 @@
 //! Only one write is in flight at a time. Changes that arrive in the meantime are batched into the next write (group commit), so
 //! any number of concurrent changes causes only two writes.
 
+use std::io;
 use std::time::Instant;
 
 use super::config::encode_meta;
@@ -124,9 +125,11 @@ impl Files {
     pub(super) fn keyring_written(
         &mut self,
         mut answers: Vec<(QueryId, NodeKeyResponse)>,
-        result: Result<(), String>,
+        result: io::Result<()>,
     ) -> Vec<(QueryId, NodeKeyResponse)> {
-        let failure = result.err().map(|error| keyring_failure(&error));
+        let failure = result
+            .err()
+            .map(|error| keyring_failure(&error.to_string()));
         self.keyring_failed = failure.is_some();
         if let Some(failure) = &failure {
             log::error!("serf: {failure}");
@@ -159,7 +162,7 @@ impl Files {
     }
 
     /// Handles the result of a snapshot write.
-    pub(super) fn snapshot_written(&mut self, now: Instant, result: &Result<(), String>) {
+    pub(super) fn snapshot_written(&mut self, now: Instant, result: &io::Result<()>) {
         let failed_before = std::mem::replace(&mut self.snapshot_failed, result.is_err());
         if let Err(error) = result {
             log::error!("serf: Failed to update snapshot: {error}");

@@ -24,7 +24,9 @@ use super::message::{
 };
 use super::presence::Presence;
 use super::queries::INTERNAL_PREFIX;
+use crate::gossip::KeyringError;
 use crate::gossip::codec::keyring::{Key, Keyring, decode_base64};
+use crate::model::agent_error::{NO_KEYRING_TO_LIST, NO_KEYRING_TO_MODIFY};
 use crate::model::{
     ClusterError, KeyOperation, KeyReport, MemberStatus, NodeName, OperationId, Outcome, QueryId,
     QueryRequest,
@@ -121,28 +123,40 @@ fn add_answer(report: &mut KeyReport, from: &str, payload: &[u8]) {
     }
 }
 
-const NO_KEYRING_TO_MODIFY: &str = "No keyring to modify (encryption not enabled)";
-const NO_KEYRING_TO_LIST: &str = "Keyring is empty (encryption not enabled)";
+/// Why a key query failed on this node. The messages match Serf's log.
+#[derive(Debug, thiserror::Error)]
+enum KeyQueryError {
+    #[error("Failed to decode key request: {0}")]
+    Decode(#[from] DecodeError),
+    #[error("{NO_KEYRING_TO_LIST}")]
+    NothingToList,
+    #[error("{NO_KEYRING_TO_MODIFY}")]
+    NothingToModify,
+    #[error("Failed to {operation}: {source}")]
+    Keyring {
+        operation: &'static str,
+        source: KeyringError,
+    },
+}
 
 /// Applies a key query to `ring`, which is `None` if encryption is disabled. `name` excludes the internal prefix. Returns the
-/// new keyring if it changed, or an error for the log.
+/// new keyring if it changed.
 fn apply_key_query(
     ring: Option<&Keyring>,
     name: &str,
     payload: &[u8],
     response: &mut NodeKeyResponse,
-) -> Result<Option<Keyring>, String> {
-    let request = NodeKeyRequest::decode(payload)
-        .map_err(|error| format!("Failed to decode key request: {error}"))?;
+) -> Result<Option<Keyring>, KeyQueryError> {
+    let request = NodeKeyRequest::decode(payload)?;
     let list = name == "list-keys";
     let Some(ring) = ring else {
-        let message = if list {
-            NO_KEYRING_TO_LIST
+        let error = if list {
+            KeyQueryError::NothingToList
         } else {
-            NO_KEYRING_TO_MODIFY
+            KeyQueryError::NothingToModify
         };
-        message.clone_into(&mut response.message);
-        return Err(message.to_owned());
+        response.message = error.to_string();
+        return Err(error);
     };
     response.result = true;
     if list {
@@ -151,8 +165,7 @@ fn apply_key_query(
         return Ok(None);
     }
     let mut changed = ring.clone();
-    // The wording matches Serf's log.
-    let (deed, done) = match name {
+    let (operation, result) = match name {
         "install-key" => {
             let key = Key::new(request.key);
             ("install key", key.and_then(|key| changed.install(key)))
@@ -160,9 +173,9 @@ fn apply_key_query(
         "use-key" => ("change primary key", changed.make_primary(request.key)),
         _ => ("remove key", changed.remove(request.key)),
     };
-    if let Err(error) = done {
-        (response.result, response.message) = (false, error.to_string());
-        return Err(format!("Failed to {deed}: {error}"));
+    if let Err(source) = result {
+        (response.result, response.message) = (false, source.to_string());
+        return Err(KeyQueryError::Keyring { operation, source });
     }
     Ok((changed != *ring).then_some(changed))
 }
@@ -421,7 +434,7 @@ pub(super) fn answer_key_query(cx: &mut Context, query: QueryId, mut response: N
 mod tests {
     use super::*;
 
-    type Applied = (NodeKeyResponse, Result<Option<Keyring>, String>);
+    type Applied = (NodeKeyResponse, Result<Option<Keyring>, KeyQueryError>);
 
     fn apply(ring: Option<&Keyring>, name: &str, key: &[u8]) -> Applied {
         let mut payload = Vec::new();
@@ -440,7 +453,7 @@ mod tests {
             ("remove-key", &[1; 16], "Failed to remove key: "),
         ] {
             let error = apply(Some(&ring), name, key).1.unwrap_err();
-            assert!(error.starts_with(shown), "{name}");
+            assert!(error.to_string().starts_with(shown), "{name}");
         }
     }
 

@@ -4,6 +4,7 @@
 
 use crate::cluster::Cluster;
 use crate::model::Member;
+use crate::model::agent_error::INVALID_REGEX;
 use crate::util::expression::{Anchors, Budget, Expression, ExpressionError, Matcher, OverBudget};
 use crate::wire::rpc::MembersFilteredRequest;
 
@@ -14,7 +15,7 @@ const STEPS_PER_TAG: usize = 2;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum FilterError {
     /// A regular expression is invalid or too large. Clients match on the message prefix.
-    #[error("Failed to compile regex: {0}")]
+    #[error("{INVALID_REGEX}: {0}")]
     Compile(#[from] ExpressionError),
     /// Matching these regular expressions against all members exceeded the budget.
     #[error("Failed to filter members: {0}")]

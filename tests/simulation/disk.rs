@@ -28,9 +28,9 @@ pub(crate) struct Disk {
 
 impl Disk {
     /// Executes a file command.
-    pub(crate) fn carry_out(&mut self, command: FileCommand) -> Result<(), String> {
+    pub(crate) fn carry_out(&mut self, command: FileCommand) -> std::io::Result<()> {
         if self.full {
-            return Err("no space left on device".to_owned());
+            return Err(std::io::Error::other("no space left on device"));
         }
         match command {
             FileCommand::Snapshot(command) => self.keep(command),

@@ -24,7 +24,8 @@ use serfling::agent::program::Command;
 use serfling::cluster::Cluster;
 use serfling::log_ring::LogRing;
 use serfling::model::{
-    MemberStatus, NetworkCommand, NetworkEvent, Operation, OperationId, StreamId, TaskOutput,
+    MemberStatus, NetworkCommand, NetworkEvent, Operation, OperationId, ResolveError, StreamId,
+    TaskOutput,
 };
 use serfling::node::{Node as Glue, NodeEvent};
 use serfling::reactor::ChildEvent;
@@ -73,10 +74,10 @@ enum Delivery {
     Bytes(StreamId, Vec<u8>),
     Ended(StreamId, Option<String>),
     Refused(StreamId),
-    Resolved(u64, Result<Vec<IpAddr>, String>),
+    Resolved(u64, Result<Vec<IpAddr>, ResolveError>),
     Computed(TaskOutput),
     /// A disk write has completed.
-    Written(Result<(), String>),
+    Written(std::io::Result<()>),
     /// An event of a child process.
     Child(u64, ChildEvent),
 }
@@ -809,7 +810,7 @@ impl World {
                 let numbers = host.strip_prefix("host-").unwrap_or_default().split('-');
                 let address = |text: &str| Ok(self.address(text.parse()?).ip());
                 let result: Result<_, std::num::ParseIntError> = numbers.map(address).collect();
-                let result = result.map_err(|_| "no such host".to_owned());
+                let result = result.map_err(|_| ResolveError::NoSuchHost(host));
                 self.deliver(
                     node,
                     self.network.delay.1,

@@ -24,8 +24,8 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 
 use self::state::State;
 use super::arguments::Arguments;
+use super::error::CommandError;
 use super::rpc::{options, watch_signals};
-use super::texts::{failed, with_hint};
 use super::{Result, fail};
 use crate::client::{Client, ClientError, Options, ReconnectingStream, StreamUpdate};
 use crate::model::NodeName;
@@ -46,9 +46,7 @@ type News = Option<KeyCode>;
 pub(super) fn run(arguments: &Arguments) -> Result {
     let options = options(arguments)?;
     if !io::stdin().is_terminal() || !io::stdout().is_terminal() {
-        let hint =
-            "to write to a file or pipe, use `{program} members -watch` or `{program} monitor`";
-        return fail(with_hint("`top` needs a terminal", Some(hint)));
+        return fail(CommandError::NoTerminal);
     }
     let options = Options {
         connect_timeout: Duration::from_secs(3),
@@ -71,7 +69,7 @@ pub(super) fn run(arguments: &Arguments) -> Result {
     });
     // Report an error only after the terminal has been restored.
     ratatui::restore();
-    shown.map_err(failed("Error using the terminal"))
+    Ok(shown.map_err(CommandError::Terminal)?)
 }
 
 /// Runs the view until the user ends it.

@@ -15,6 +15,7 @@ use std::net::SocketAddr;
 use crate::gossip::action::Exchange;
 use crate::gossip::codec::message::{Claim, NodeState};
 use crate::gossip::codec::stream::PushPull;
+use crate::gossip::config::AdmissionError;
 use crate::gossip::context::Context;
 use crate::gossip::membership::state::Members;
 use crate::gossip::membership::table::Implementation;
@@ -81,7 +82,7 @@ pub(crate) enum Stop {
     /// The slice is used up.
     Pause,
     /// The merge delegate rejected a node for this reason, so nothing is merged.
-    Refused(String),
+    Refused(AdmissionError),
     /// The pass is complete.
     End,
 }

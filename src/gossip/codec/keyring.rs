@@ -14,6 +14,7 @@ use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
 use super::cipher::fingerprint;
+use crate::model::agent_error::{KEY_IS_PRIMARY, KEY_NOT_INSTALLED};
 
 /// Base64 as Go decodes it: trailing bits before the padding are ignored.
 const STANDARD: GeneralPurpose = GeneralPurpose::new(
@@ -87,10 +88,10 @@ pub enum KeyringError {
     #[error("The keyring is full ({KEYS_MAX} keys); remove a key that is no longer used")]
     Full,
     /// The key is not installed, so it can't be made primary.
-    #[error("Requested key is not in the keyring")]
+    #[error("{KEY_NOT_INSTALLED}")]
     Unknown,
     /// The primary key cannot be removed.
-    #[error("Removing the primary key is not allowed")]
+    #[error("{KEY_IS_PRIMARY}")]
     Primary,
 }
 

@@ -16,6 +16,7 @@ mod retry;
 mod seed;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -25,7 +26,8 @@ use crate::gossip::action::{Action, Exchange, JoinEntry, JoinResult, Purpose, Re
 use crate::gossip::context::Context;
 use crate::gossip::membership::state::Members;
 use crate::gossip::timing::Timer;
-use crate::model::{JoinAddress, NetworkCommand, StreamId};
+use crate::model::agent_error::JOIN_FAILED;
+use crate::model::{JoinAddress, NetworkCommand, ResolveError, StreamId};
 use crate::util::sort;
 use crate::util::timer_wheel::TimerKey;
 
@@ -163,12 +165,12 @@ impl Joins {
         self.running.values().any(|attempt| attempt.text == entry)
     }
 
-    fn note_failure(&mut self, attempt: u64, error: &str) {
+    fn note_failure(&mut self, attempt: u64, error: &dyn Display) {
         let Some(attempt) = self.running.get(&attempt) else {
             return;
         };
         let text = match attempt.dialed {
-            Some(to) => format!("Failed to join {}: {error}", to.ip()),
+            Some(to) => format!("{JOIN_FAILED} {}: {error}", to.ip()),
             None => format!("Failed to resolve {}: {error}", attempt.text),
         };
         debug!("memberlist: {text}");
@@ -350,7 +352,7 @@ impl Joins {
         cx: &mut Context,
         members: &Members,
         number: u64,
-        result: Option<Result<Vec<IpAddr>, String>>,
+        result: Option<Result<Vec<IpAddr>, ResolveError>>,
     ) {
         let attempt = self.running.get_mut(&number);
         let attempt = attempt.and_then(|attempt| Some((attempt.timer.take()?, attempt)));
@@ -364,7 +366,7 @@ impl Joins {
             cx.timers.cancel(timer);
             let join = attempt.join;
             let mut others = Vec::new();
-            match result.unwrap_or_else(|| Err("i/o timeout".to_owned())) {
+            match result.unwrap_or(Err(ResolveError::TimedOut)) {
                 Ok(addresses) => {
                     let mut addresses = addresses.into_iter();
                     attempt.ip = addresses.next();
@@ -418,28 +420,29 @@ impl Joins {
         }
     }
 
-    /// Handles the result of an attempt's push/pull.
-    pub(crate) fn handle_dialled(
+    /// Handles the success of an attempt's push/pull.
+    pub(crate) fn handle_dialled(&mut self, cx: &mut Context, members: &Members, number: u64) {
+        if let Some(attempt) = self.running.get(&number)
+            && let Some(join) = self.joins.get_mut(&attempt.join)
+        {
+            join.count += 1;
+            if let Some(entry) = join.entries.get_mut(attempt.place) {
+                entry.joined.extend(attempt.dialed);
+            }
+        }
+        self.ready.push_back(number);
+        self.go_on(cx, members);
+    }
+
+    /// Handles the failure of an attempt's push/pull.
+    pub(crate) fn handle_dial_failed(
         &mut self,
         cx: &mut Context,
         members: &Members,
         number: u64,
-        result: Result<(), &str>,
+        error: &dyn Display,
     ) {
-        let attempt = self.running.get(&number);
-        match result {
-            Ok(()) => {
-                if let Some(attempt) = attempt
-                    && let Some(join) = self.joins.get_mut(&attempt.join)
-                {
-                    join.count += 1;
-                    if let Some(entry) = join.entries.get_mut(attempt.place) {
-                        entry.joined.extend(attempt.dialed);
-                    }
-                }
-            }
-            Err(error) => self.note_failure(number, error),
-        }
+        self.note_failure(number, error);
         self.ready.push_back(number);
         self.go_on(cx, members);
     }

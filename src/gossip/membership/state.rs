@@ -25,7 +25,7 @@ use rand::rngs::StdRng;
 
 use crate::gossip::codec::extension::Extensions;
 use crate::gossip::codec::message::{Claim, META_BYTES_MAX, Message, NodeState, Ping, Versions};
-use crate::gossip::config::{Admission, UnverifiedLimits};
+use crate::gossip::config::{Admission, AdmissionError, UnverifiedLimits};
 use crate::gossip::membership::table::{Implementation, LOCAL, Node, NodeId, NodeTable};
 use crate::model::{NodeInfo, NodeInfoInterner, NodeName, VersionRange, check_address};
 
@@ -62,7 +62,7 @@ pub(crate) enum Change {
     /// No change: the claim contains invalid values.
     Invalid,
     /// No change: admission control rejected the node for this reason.
-    Refused(String),
+    Refused(AdmissionError),
     /// No change: a node with the same name has a different address.
     Conflict {
         existing: SocketAddr,
@@ -377,7 +377,7 @@ impl Members {
     }
 
     /// Consults the merge delegate about a node in a state that was received during a join.
-    pub(crate) fn check_joining(&self, alive: &Claim<'_>) -> Result<(), String> {
+    pub(crate) fn check_joining(&self, alive: &Claim<'_>) -> Result<(), AdmissionError> {
         let addr = self.acceptable(alive);
         let Some(addr) = addr.filter(|_| *alive.node != *self.name) else {
             return Ok(());

@@ -318,7 +318,9 @@ impl Gossip {
         };
         match stop {
             Stop::Pause => return self.push_pulls.merges.put_back(merge),
-            Stop::Refused(error) => return self.exchange_failed(merge.give_up(), &error),
+            Stop::Refused(error) => {
+                return self.exchange_failed(merge.give_up(), &error.to_string());
+            }
             Stop::End => {}
         }
         if let Some((exchange, state)) = self.push_pulls.merges.end(merge) {
@@ -343,7 +345,7 @@ impl Gossip {
         }
         if let Exchange::Join(attempt) = exchange {
             let (cx, members) = (&mut self.cx, &self.members);
-            self.joins.handle_dialled(cx, members, attempt, Ok(()));
+            self.joins.handle_dialled(cx, members, attempt);
         }
     }
 

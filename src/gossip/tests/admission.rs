@@ -13,9 +13,12 @@ use crate::model::StreamId;
 struct NoWrongMeta;
 
 impl MergeDelegate for NoWrongMeta {
-    fn notify_merge(&self, node: &NodeInfo) -> Result<(), String> {
+    fn notify_merge(
+        &self,
+        node: &NodeInfo,
+    ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         match node.meta() {
-            b"wrong" => Err(format!("{} is not one of us", node.name)),
+            b"wrong" => Err(format!("{} is not one of us", node.name).into()),
             _ => Ok(()),
         }
     }

@@ -101,7 +101,7 @@ fn hanging_lookups_block_only_other_client_lookups() {
     // A lookup cannot be canceled, so it counts until it returns.
     scene.gossip.cancel_join(scene.now, joins[0]);
     assert_eq!(names_wanted(&mut scene), []);
-    let result = Err("no such host".to_owned());
+    let result = Err(crate::model::ResolveError::TimedOut);
     let resolved = NetworkEvent::Resolved {
         request: wanted[0].0,
         result,

@@ -217,7 +217,7 @@ impl Streams {
         }
         self.add(cx, id, from, Role::Accepted);
         if let Err(error) = admission.check_ip(from.ip()) {
-            self.fail(cx, id, Reason::NotAllowed, &error);
+            self.fail(cx, id, Reason::NotAllowed, &error.to_string());
         }
     }
 

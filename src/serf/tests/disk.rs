@@ -13,7 +13,9 @@ fn tags_change_only_once_they_are_written() {
         Some(FileCommand::Tags(tags.clone()))
     );
     assert!(scene.serf.local().tags.is_empty());
-    scene.serf.file_written(scene.now, Err("read-only".into()));
+    scene
+        .serf
+        .file_written(scene.now, Err(std::io::Error::other("read-only")));
     let error = "read-only".to_owned();
     let refused = Outcome::Done(Err(ClusterError::TagsNotWritten(error)));
     assert_eq!(scene.outcome(operation_id), Some(refused));

@@ -29,7 +29,7 @@ fn key_queries_change_the_ring_and_write_it_only_on_change() {
     assert!(scene.serf.poll_file().is_some());
     scene
         .serf
-        .file_written(scene.now, Err("no space left".into()));
+        .file_written(scene.now, Err(std::io::Error::other("no space left")));
     scene.envelope.set_keyring(ring);
     let text = "Failed to write keyring file: no space left".to_owned();
     assert_eq!(done(said(&mut scene)), Some((false, text)));

@@ -41,6 +41,7 @@ use self::outbox::Shared;
 use self::session::{Lifecycle, Table};
 use super::Config;
 use crate::model::RpcFigures;
+use crate::model::agent_error::TOO_MANY_CLIENTS;
 use crate::util::timer_wheel::{TimerKey, TimerWheel};
 use crate::util::work::TimeSlice;
 
@@ -58,7 +59,7 @@ const PUBLIC_CLIENTS_MAX: usize = 16;
 
 /// The client limit has been reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("Too many clients: the limit of {limit} is reached")]
+#[error("{TOO_MANY_CLIENTS}: the limit of {limit} is reached")]
 pub(crate) struct TooManyClients {
     limit: usize,
 }

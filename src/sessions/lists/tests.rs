@@ -49,7 +49,7 @@ impl Scene {
         &mut self,
         cluster: &Fleet,
         request: &MembersFilteredRequest<'_>,
-    ) -> (usize, Result<Vec<Part>, String>) {
+    ) -> (usize, Result<Vec<Part>, FilterError>) {
         let mut asked = Vec::new();
         push(&mut asked, request);
         let id = self.begin(cluster, &asked, MemberFilter::compile(request).ok());
@@ -60,7 +60,7 @@ impl Scene {
             while let Some(part) = sessions.next_part(cluster, id, write) {
                 match part {
                     Ok(part) => parts.as_mut().unwrap().push(part.bytes),
-                    Err(error) => parts = Err(error.to_string()),
+                    Err(error) => parts = Err(error),
                 }
             }
         }
@@ -125,7 +125,7 @@ fn expensive_filter_on_large_cluster_is_rejected() {
     let (mut scene, cluster) = (Scene::new(), cluster(2000));
     let hard = "((a|b|[a-z0-9-]){0,20}){1,20}!";
     let error = scene.ask(&cluster, &by_name(hard)).1;
-    let error = error.expect_err("should exceed the budget");
+    let error = error.expect_err("should exceed the budget").to_string();
     assert!(error.starts_with("Failed to filter members: "), "{error}");
     // Typical patterns are far below the limit.
     for pattern in [r"\w+-\d+", ".{1,128}", "node-0.*|.*7", r"(?i)NODE-[\d]{6}"] {

@@ -1,0 +1,280 @@
+//! The ways in which a command can fail, with their messages and hints. Messages that Serf's CLI also prints match Serf's.
+
+use std::error::Error;
+use std::ffi::OsString;
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::hints;
+use super::output::some_names;
+use super::texts::{fill, program, with_hint};
+use crate::agent::config::format_duration;
+use crate::client::ClientError;
+use crate::util::address::AddrError;
+use crate::util::printable::{line, quoted};
+
+/// A command failure. The exit code is 1 unless the variant specifies another.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CliError {
+    /// The command's usage line is printed before the message.
+    #[error(transparent)]
+    Usage(#[from] UsageError),
+    #[error(transparent)]
+    Failed(#[from] CommandError),
+    /// An RPC call failed. The command's default context is printed before the message.
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    /// The failure has already been printed.
+    #[error("")]
+    Said,
+    /// The command succeeded, but reports its result to scripts through this exit code.
+    #[error("")]
+    Code(u8),
+}
+
+/// Invalid arguments. Messages may contain the placeholder `{program}`.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum UsageError {
+    #[error("bad flag syntax: -{0}")]
+    FlagSyntax(String),
+    #[error("flag provided but not defined: -{name}; {advice}")]
+    UnknownFlag { name: String, advice: String },
+    #[error("flag needs an argument: use {syntax}")]
+    MissingValue { syntax: String },
+    #[error("the value of -{flag} is not valid UTF-8")]
+    NotUtf8 { flag: &'static str },
+    #[error("invalid boolean value {value:?} for -{flag}: use -{flag}=true or -{flag}=false")]
+    NotBoolean { flag: &'static str, value: String },
+    #[error("invalid value {value:?} for flag -{flag}: expected an integer")]
+    NotInteger { flag: &'static str, value: String },
+    #[error("invalid value for flag -{flag}: {source}")]
+    InvalidValue {
+        flag: String,
+        source: Box<dyn Error>,
+    },
+    #[error(
+        "the boolean flag -{flag} requires \"=\" before its value: use -{flag}={value}, or -{flag} -- {value} to pass it as an argument"
+    )]
+    DetachedBoolean { flag: String, value: String },
+    #[error("`{command}` does not accept the argument {argument:?}: {advice}")]
+    UnexpectedArgument {
+        command: &'static str,
+        argument: OsString,
+        advice: &'static str,
+    },
+    #[error("{0} name must be specified.")]
+    MissingName(&'static str),
+    #[error(
+        "{0:?} follows the name, so it is not read as a flag, and every node would receive it. Flags go before the name, and only queries have filters. To send it as the payload, put -- before it."
+    )]
+    FlagAfterName(OsString),
+    #[error(
+        "Too many command line arguments. Only a name and payload must be specified. Quote a payload that contains spaces."
+    )]
+    SeveralPayloads,
+    #[error("At least one address to join must be specified.")]
+    JoinArguments,
+    #[error("A node name must be specified to force leave. Expected one name, got {0}.")]
+    ForceLeaveArguments(usize),
+    #[error("At least one of -set=KEY=VALUE and -delete=KEY must be given.")]
+    TagsArguments,
+    #[error("One of -install=KEY, -use=KEY, -remove=KEY, -list and -rotate must be given.")]
+    KeysArguments,
+    #[error("One or two node names must be specified")]
+    RttArguments,
+    #[cfg(feature = "dns")]
+    #[error("One name must be specified")]
+    ResolveArguments,
+    #[error("Specify one node name, or none to diagnose the whole cluster.")]
+    WhyArguments,
+    #[error("Specify a shell (bash, zsh or fish) or -install=PATH.")]
+    MissingShell,
+    #[error("Unsupported shell {0:?}. Completions are available for bash, zsh and fish.")]
+    UnsupportedShell(String),
+    #[cfg(feature = "bench")]
+    #[error(transparent)]
+    Bench(#[from] super::bench::BenchUsageError),
+}
+
+/// A failure that is printed without the usage line, followed by its [hint](Self::hint).
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CommandError {
+    #[error("Error connecting to Serf agent: invalid -rpc-addr or SERF_RPC_ADDR: {0}")]
+    RpcAddress(#[source] AddrError),
+    #[error("{context}: {}", .source.to_string().trim_end())]
+    Rpc {
+        context: String,
+        source: ClientError,
+    },
+    #[error("Error querying agent: the response does not include the node name")]
+    MissingNodeName,
+    #[error("Interrupted")]
+    Interrupted,
+    #[error("Error watching for signals: {0}")]
+    Signals(#[source] io::Error),
+    #[error("Error writing {}: {source}", .path.display())]
+    WriteFile { path: PathBuf, source: io::Error },
+    #[error("Encoding error: {0}")]
+    Json(#[source] serde_json::Error),
+    #[error("Encoding error: Invalid output format {}: use -format=text or -format=json", quoted(.0))]
+    OutputFormat(String),
+    #[error("Error: Invalid tag: '{0}': expected KEY=VALUE")]
+    InvalidTag(String),
+    #[error("Error checking as the serfling service: {0}")]
+    ServiceCheck(#[source] io::Error),
+    #[error("Error joining the cluster: {}", .message.trim_end())]
+    Join {
+        message: String,
+        responded: usize,
+        addresses: usize,
+    },
+    #[error("Only {found} of {expected} members after {}{}", format_duration(*.timeout), fill(.advice))]
+    TooFewMembers {
+        found: usize,
+        expected: usize,
+        timeout: Duration,
+        advice: String,
+    },
+    #[error("Could not find a coordinate for node {}", quoted(.0))]
+    NoCoordinate(String),
+    #[error("The coordinates of {} and {} have different dimensions", quoted(.0), quoted(.1))]
+    CoordinateDimensions(String, String),
+
+    #[error("Invalid format: {0}: use -format=text or -format=json")]
+    QueryFormat(String),
+    #[error("Relay factor must be between 0 and 255; it is {0}")]
+    RelayFactor(i64),
+    #[error("Error: {0}")]
+    QueryFilter(#[from] FilterProblem),
+    #[error("Error: no member is named {}", list(.0))]
+    UnknownNodes(Vec<String>),
+    #[error("Error: the agent sent more than {limit} bytes of answers: ask fewer nodes")]
+    RepliesTooLarge { limit: usize },
+    #[error(
+        "Error: -outcomes requires a serfling agent, but this is a Serf agent. The query was not sent."
+    )]
+    OutcomesUnsupported,
+    #[error("Error: the query was sent, but the agent did not report its targets")]
+    MissingTargets,
+    #[error("Error: the query was sent, but the agent reported no outcome for {}", list(.0))]
+    MissingOutcomes(Vec<String>),
+
+    #[error("Only one of -install, -use, -remove, or -list allowed")]
+    SeveralKeyOperations,
+    #[error("\n{context}: {message}")]
+    KeyOperation {
+        context: String,
+        message: String,
+        node_messages: Vec<(String, String)>,
+    },
+    #[error(
+        "Error rotating keys: nothing was changed, because these members have failed and would be locked out: {names}. Wait for them to recover, or remove them with `{} force-leave NODE`.",
+        program()
+    )]
+    RotationWithFailedMembers { names: String },
+    #[error("\nError rotating keys: {count} of {nodes} members {verb} the new key")]
+    RotationIncomplete {
+        count: u64,
+        nodes: u64,
+        verb: &'static str,
+    },
+    #[error("{}\nRotation stopped. All members can still communicate. To resume, run the remaining steps: `{} keys -install={key}`, then -use={key}, then -remove=KEY for each old key.{}", .cause.render(), program(), rollback_advice(.key, *.is_in_use))]
+    RotationStopped {
+        cause: Box<Self>,
+        key: String,
+        is_in_use: bool,
+    },
+
+    #[error("Error: {0}")]
+    WhyUnsupported(#[source] ClientError),
+    #[error("Error: no member has any record of {}", quoted(.name))]
+    NoRecord { name: String, hint: String },
+    #[cfg(feature = "dns")]
+    #[error(transparent)]
+    Resolve(#[from] super::info::ResolveFailure),
+    #[cfg(feature = "bench")]
+    #[error(transparent)]
+    Bench(#[from] super::bench::BenchFailure),
+    #[cfg(feature = "top")]
+    #[error("`top` needs a terminal")]
+    NoTerminal,
+    #[cfg(feature = "top")]
+    #[error("Error using the terminal: {0}")]
+    Terminal(#[source] io::Error),
+}
+
+/// A tag filter that selects more nodes than the user probably intends.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FilterProblem {
+    #[error("the filter for tag '{}' is empty and matches every node; use ^$ to match nodes without the tag", line(.0))]
+    Empty(String),
+    #[error("only the last filter for tag '{}' applies; combine them into one regular expression", line(.0))]
+    Repeated(String),
+}
+
+impl CommandError {
+    /// The message, followed by the hint on its own line.
+    pub(super) fn render(&self) -> String {
+        with_hint(&self.to_string(), self.hint().as_deref())
+    }
+
+    /// What the user can do next, unless the message already says so.
+    fn hint(&self) -> Option<String> {
+        let hint = match self {
+            Self::Rpc { source, .. } => hints::for_client_error(source)?,
+            Self::Join {
+                message,
+                responded,
+                addresses,
+            } => {
+                let count = format!("{responded} of {addresses} responded");
+                return Some(match hints::for_agent_error(message) {
+                    Some(hint) => format!("{count}; {hint}"),
+                    None => count,
+                });
+            }
+            Self::KeyOperation {
+                message,
+                node_messages,
+                ..
+            } => {
+                let node_messages = node_messages.iter().map(|(_, message)| message);
+                let mut messages = std::iter::once(message).chain(node_messages);
+                messages.find_map(|message| hints::for_agent_error(message))?
+            }
+            Self::NoCoordinate(_) => {
+                "check the name with `{program} members`. A new node needs a few seconds to get a coordinate, and has none if disable_coordinates is set"
+            }
+            Self::UnknownNodes(_) => "run `{program} members` to list all members",
+            Self::OutcomesUnsupported => "point -rpc-addr at a serfling agent in the same cluster",
+            Self::WhyUnsupported(_) => {
+                "this command requires a serfling agent; use -rpc-addr to connect to one"
+            }
+            Self::NoRecord { hint, .. } => hint,
+            #[cfg(feature = "dns")]
+            Self::Resolve(failure) => failure.hint(),
+            #[cfg(feature = "bench")]
+            Self::Bench(failure) => failure.hint()?,
+            #[cfg(feature = "top")]
+            Self::NoTerminal => {
+                "to write to a file or pipe, use `{program} members -watch` or `{program} monitor`"
+            }
+            _ => return None,
+        };
+        Some(hint.to_owned())
+    }
+}
+
+fn list(names: &[String]) -> String {
+    some_names(names.iter().map(String::as_str))
+}
+
+/// Once some members use the new key, removing it from the rest would partition the cluster, so no rollback is offered.
+fn rollback_advice(key: &str, is_in_use: bool) -> String {
+    if is_in_use {
+        String::new()
+    } else {
+        format!(" To roll back, run `{} keys -remove={key}`", program())
+    }
+}

@@ -1,0 +1,208 @@
+//! Classifies the error strings that agents send over RPC.
+//!
+//! Serf's RPC protocol reports an error only as a string. This module is the one place that interprets such strings. The agent
+//! builds its messages from the constants below, so a message cannot change without the classification following it. Where Serf
+//! has the same error, the constant is Serf's text.
+
+pub(crate) const HANDSHAKE_REQUIRED: &str = "Handshake required";
+pub(crate) const AUTH_REQUIRED: &str = "Authentication required";
+pub(crate) const AUTH_INVALID: &str = "Invalid authentication token";
+pub(crate) const UNSUPPORTED_COMMAND: &str = "Unsupported command";
+pub(crate) const TOO_MANY_CLIENTS: &str = "Too many clients";
+pub(crate) const TOO_MANY_QUERIES: &str =
+    "queries are still open; wait for some to complete, or use a shorter timeout";
+pub(crate) const NETWORK_NOT_ALLOWED: &str = "is not in an allowed network";
+pub(crate) const KEY_MISMATCH: &str =
+    "both nodes need the same encryption key (-encrypt or -keyring-file)";
+pub(crate) const JOIN_FAILED: &str = "Failed to join";
+pub(crate) const INVALID_REGEX: &str = "Failed to compile regex";
+pub(crate) const EVENT_TOO_LARGE: &str = "user event exceeds";
+pub(crate) const ENCODED_EVENT_TOO_LARGE: &str = "encoded user event exceeds";
+pub(crate) const QUERY_TOO_LARGE: &str = "query exceeds";
+pub(crate) const UNKNOWN_LOG_LEVEL: &str = "Unknown log level";
+pub(crate) const INVALID_BASE64: &str = "illegal base64 data";
+pub(crate) const NO_KEYRING_TO_LIST: &str = "Keyring is empty (encryption not enabled)";
+pub(crate) const NO_KEYRING_TO_MODIFY: &str = "No keyring to modify (encryption not enabled)";
+pub(crate) const KEY_IS_PRIMARY: &str = "Removing the primary key is not allowed";
+pub(crate) const KEY_NOT_INSTALLED: &str = "Requested key is not in the keyring";
+/// Starts each entry in a list of join failures.
+pub(super) const LIST_MARKER: &str = "\t* ";
+
+/// The kind of error that a serfling or Serf agent reported over RPC.
+///
+/// ```
+/// use serfling::model::AgentErrorKind;
+///
+/// let kind = AgentErrorKind::parse("Unknown log level: LOUD");
+/// assert_eq!(kind, Some(AgentErrorKind::UnknownLogLevel));
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum AgentErrorKind {
+    /// The client sent a command before the handshake.
+    HandshakeRequired,
+    /// The client sent a command before authenticating.
+    AuthRequired,
+    /// The auth token is incorrect.
+    AuthInvalid,
+    /// The agent does not implement the command.
+    UnsupportedCommand,
+    /// The agent is at its limit of clients.
+    TooManyClients,
+    /// The agent is at its limit of open queries.
+    TooManyQueries,
+    /// A join failed because an address is outside the allowed networks.
+    NetworkNotAllowed,
+    /// A join failed because the nodes have different encryption keys.
+    KeyMismatch,
+    /// A join failed for another reason, after the address was resolved.
+    JoinFailed,
+    /// A member filter is not a valid regular expression.
+    InvalidRegex,
+    /// The user event exceeds the size limit.
+    EventTooLarge,
+    /// The query exceeds the size limit.
+    QueryTooLarge,
+    /// The log level of a monitor is not recognized.
+    UnknownLogLevel,
+    /// The encryption key is not valid base64.
+    InvalidBase64,
+    /// A key operation reached a node without encryption.
+    EncryptionDisabled,
+    /// The primary key cannot be removed.
+    KeyIsPrimary,
+    /// The key is not in a node's keyring.
+    KeyNotInstalled,
+}
+
+/// The fixed part of a message.
+#[derive(Clone, Copy)]
+enum Pattern {
+    Prefix(&'static str),
+    Suffix(&'static str),
+}
+
+impl Pattern {
+    /// Ignores ASCII case, because the capitalization of Serf's messages depends on its version.
+    fn matches(self, message: &str) -> bool {
+        let (expected, found) = match self {
+            Self::Prefix(prefix) => (prefix, message.get(..prefix.len())),
+            Self::Suffix(suffix) => (
+                suffix,
+                message.get(message.len().saturating_sub(suffix.len())..),
+            ),
+        };
+        found.is_some_and(|found| found.eq_ignore_ascii_case(expected))
+    }
+}
+
+impl AgentErrorKind {
+    /// The first match wins, so the specific join failures come before the general one.
+    const PATTERNS: &[(Pattern, Self)] = &[
+        (Pattern::Prefix(HANDSHAKE_REQUIRED), Self::HandshakeRequired),
+        (Pattern::Prefix(AUTH_REQUIRED), Self::AuthRequired),
+        (Pattern::Prefix(AUTH_INVALID), Self::AuthInvalid),
+        (
+            Pattern::Prefix(UNSUPPORTED_COMMAND),
+            Self::UnsupportedCommand,
+        ),
+        (Pattern::Prefix(TOO_MANY_CLIENTS), Self::TooManyClients),
+        (Pattern::Prefix(INVALID_REGEX), Self::InvalidRegex),
+        (Pattern::Prefix(EVENT_TOO_LARGE), Self::EventTooLarge),
+        (
+            Pattern::Prefix(ENCODED_EVENT_TOO_LARGE),
+            Self::EventTooLarge,
+        ),
+        (Pattern::Prefix(QUERY_TOO_LARGE), Self::QueryTooLarge),
+        (Pattern::Prefix(UNKNOWN_LOG_LEVEL), Self::UnknownLogLevel),
+        (Pattern::Prefix(INVALID_BASE64), Self::InvalidBase64),
+        (
+            Pattern::Prefix(NO_KEYRING_TO_LIST),
+            Self::EncryptionDisabled,
+        ),
+        (
+            Pattern::Prefix(NO_KEYRING_TO_MODIFY),
+            Self::EncryptionDisabled,
+        ),
+        (Pattern::Prefix(KEY_IS_PRIMARY), Self::KeyIsPrimary),
+        (Pattern::Prefix(KEY_NOT_INSTALLED), Self::KeyNotInstalled),
+        (Pattern::Suffix(TOO_MANY_QUERIES), Self::TooManyQueries),
+        (
+            Pattern::Suffix(NETWORK_NOT_ALLOWED),
+            Self::NetworkNotAllowed,
+        ),
+        (Pattern::Suffix(KEY_MISMATCH), Self::KeyMismatch),
+        (Pattern::Prefix(JOIN_FAILED), Self::JoinFailed),
+    ];
+
+    /// Classifies the error of an RPC response, or a node's message in a [`KeyReport`](super::KeyReport). Returns `None` for any
+    /// other message. A list of [join failures](super::JoinFailures) is classified by its most specific entry.
+    pub fn parse(message: &str) -> Option<Self> {
+        let entries = message
+            .lines()
+            .filter_map(|line| line.strip_prefix(LIST_MARKER));
+        let mut patterns = Self::PATTERNS.iter();
+        let found = patterns.find(|(pattern, _)| {
+            pattern.matches(message) || entries.clone().any(|entry| pattern.matches(entry))
+        });
+        found.map(|(_, kind)| *kind)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::AgentErrorKind::*;
+    use super::*;
+    use crate::model::{ClusterError, JoinFailures};
+
+    #[test]
+    fn cluster_errors_are_classified() {
+        for (error, kind) in [
+            (ClusterError::EventTooLarge(512), Some(EventTooLarge)),
+            (ClusterError::EncodedEventTooLarge(512), Some(EventTooLarge)),
+            (ClusterError::QueryTooLarge(1024), Some(QueryTooLarge)),
+            (ClusterError::TooManyQueries(9), Some(TooManyQueries)),
+            (ClusterError::InvalidBase64(3), Some(InvalidBase64)),
+            (
+                ClusterError::TagsNotWritten("/too many clients: full".to_owned()),
+                None,
+            ),
+        ] {
+            assert_eq!(AgentErrorKind::parse(&error.to_string()), kind, "{error}");
+        }
+    }
+
+    #[test]
+    fn serf_messages_are_classified_in_either_capitalization() {
+        for (message, kind) in [
+            (
+                "user event exceeds sane limit of 9216 bytes before encoding",
+                EventTooLarge,
+            ),
+            ("Removing the primary key is not allowed", KeyIsPrimary),
+            ("removing the primary key is not allowed", KeyIsPrimary),
+        ] {
+            assert_eq!(AgentErrorKind::parse(message), Some(kind), "{message}");
+        }
+    }
+
+    #[test]
+    fn join_failures_are_classified_by_the_most_specific_entry() {
+        let unresolved = "Failed to resolve db: lookup db: no such host";
+        let refused = "Failed to join 10.0.0.1: connection refused";
+        let not_allowed =
+            "Failed to join 10.0.0.2: remote error: 10.1.0.1 is not in an allowed network";
+        for (entries, kind) in [
+            (&[unresolved][..], None),
+            (&[unresolved, refused], Some(JoinFailed)),
+            (&[refused, not_allowed, unresolved], Some(NetworkNotAllowed)),
+        ] {
+            let failures = JoinFailures(entries.iter().map(ToString::to_string).collect());
+            assert_eq!(
+                AgentErrorKind::parse(&failures.to_string()),
+                kind,
+                "{failures}"
+            );
+        }
+    }
+}
