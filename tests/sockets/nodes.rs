@@ -1,9 +1,11 @@
 //! Serf nodes communicating over real UDP and TCP sockets.
 
+use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use serfling::cluster::{Cluster, Output};
-use serfling::model::{Event, MemberStatus};
+use serfling::gossip::{Key, Keyring};
+use serfling::model::{Event, MemberStatus, Operation};
 use serfling::node::{NodeEvent, Server};
 use serfling::serf::{Serf, SerfConfig};
 
@@ -80,4 +82,44 @@ fn nodes_join_talk_and_leave() {
             node.turn(Some(Duration::from_millis(5))).unwrap();
         }
     }
+}
+
+/// The history exceeds 64 KiB, so helper threads encrypt and decrypt it.
+#[test]
+fn large_encrypted_history_is_replayed_to_a_joining_node() {
+    const EVENT_COUNT: usize = 20;
+    let [mut first, mut second] = ["first", "second"].map(|name| {
+        let mut config = SerfConfig::new(name, "127.0.0.1:0".parse().unwrap());
+        config.gossip.envelope.keyring = Some(Keyring::new(Key::new(&[7; 16]).unwrap()));
+        config.gossip.envelope.compress = false;
+        config.user_event_bytes_max = 9000;
+        Server::serf(config, Default::default()).unwrap()
+    });
+    first.with_cluster(|serf, now| {
+        for index in 0..EVENT_COUNT {
+            serf.user_event(now, "large", &[index as u8; EVENT_BYTES], false)
+                .unwrap();
+        }
+    });
+    second.enable_events();
+    let addresses = vec![first.node().cluster().local().socket_addr().to_string()];
+    second.with_cluster(|serf, now| {
+        serf.start(
+            now,
+            Operation::Join {
+                addresses,
+                replay: true,
+            },
+        )
+    });
+    let received = Cell::new(0);
+    await_event(
+        &mut [&mut first, &mut second],
+        "all events are replayed",
+        |event| {
+            let is_user_event = matches!(event, NodeEvent::Event(Event::User(_)));
+            received.set(received.get() + usize::from(is_user_event));
+            received.get() == EVENT_COUNT
+        },
+    );
 }
