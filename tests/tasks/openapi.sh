@@ -15,8 +15,9 @@ free = [socket.create_server(("127.0.0.1", 0)) for _ in range(3)]
 print(*(socket.getsockname()[1] for socket in free))')
 log=$(mktemp)
 # Complete queries once the only node has responded, or immediately if none matches. Otherwise each would take three seconds.
+# Listing the keyring fails without an encryption key.
 "${CARGO_TARGET_DIR:-target}/debug/serfling" agent -config-file=<(echo '{"query_early_done": true, "event_handlers": ["query=echo yes"]}') \
-  -node=n1 -bind=127.0.0.1:"$gossip" -rpc-addr=127.0.0.1:"$rpc" -http-addr=127.0.0.1:"$http" >"$log" 2>&1 &
+  -encrypt=BwcHBwcHBwcHBwcHBwcHBw== -node=n1 -bind=127.0.0.1:"$gossip" -rpc-addr=127.0.0.1:"$rpc" -http-addr=127.0.0.1:"$http" >"$log" 2>&1 &
 agent=$!
 trap 'kill "$agent" 2>/dev/null || true; rm -f "$log"' EXIT
 curl --silent --output /dev/null --retry 50 --retry-connrefused --retry-delay 1 "http://127.0.0.1:$http/ui/"
