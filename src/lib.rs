@@ -95,18 +95,24 @@ pub use util::secret;
 pub use util::{address, log_ring};
 
 // Internal modules, which are public only for tests, benchmarks and fuzz targets. They can change without notice.
+// Their documentation is for maintainers, and may link to private items.
 #[cfg(feature = "cli")]
 #[doc(hidden)]
+#[allow(rustdoc::private_intra_doc_links)]
 pub mod agent;
 #[cfg(feature = "bench")]
 #[doc(hidden)]
+#[allow(rustdoc::private_intra_doc_links)]
 pub mod bench;
 #[cfg(feature = "reactor")]
 #[doc(hidden)]
+#[allow(rustdoc::private_intra_doc_links)]
 pub mod sessions;
 #[doc(hidden)]
+#[allow(rustdoc::private_intra_doc_links)]
 pub mod util;
 #[doc(hidden)]
+#[allow(rustdoc::private_intra_doc_links)]
 pub mod wire;
 
 /// Runs the examples in the embedding guide as doctests.
