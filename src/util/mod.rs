@@ -6,7 +6,6 @@ pub(crate) mod backoff;
 pub(crate) mod keepalive;
 #[cfg(feature = "serf")]
 pub(crate) mod log_batch;
-pub(crate) mod sort;
 #[cfg(feature = "serf")]
 pub(crate) mod token_bucket;
 
@@ -23,6 +22,7 @@ pub mod lossless;
 pub mod msgpack;
 pub mod printable;
 pub mod queue;
+pub mod sort;
 #[cfg(any(feature = "reactor", feature = "serf"))]
 pub mod timer_wheel;
 pub mod work;

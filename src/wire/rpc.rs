@@ -459,7 +459,7 @@ pub struct MembersResponse<'a> {
     pub members: Vec<Member<'a>>,
 }
 
-/// A member as decoded from responses and records. [`push_member`](super::encode::push_member) is the matching encoder.
+/// A member as decoded from responses and records. `push_member` is the matching encoder.
 ///
 /// All fields are required, which keeps a decoded member close to its encoded size even if the agent is malicious.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
