@@ -39,10 +39,12 @@ def interface():
     pages = DOCUMENTATION.rglob("*.html")
     for path in sorted(pages):
         kind, _, name = path.stem.partition(".")
-        if name:
+        page = path.read_text()
+        # rustdoc writes a redirect for each private or hidden path of a public item. Those paths are not part of the API.
+        if name and 'http-equiv="refresh"' not in page:
             where = "::".join(path.parent.relative_to(DOCUMENTATION.parent).parts)
             yield f"\n# {kind} {where}::{name}"
-            yield from lines(path.read_text())
+            yield from lines(page)
 
 
 def main():
